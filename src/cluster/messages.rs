@@ -42,6 +42,10 @@ pub struct RegisterRequest {
     pub server_group: Option<String>,
     /// The port on which a worker answers Sentinel commands.
     pub sentinel_port: Option<u16>,
+    /// The port to which Sentinel sends the worker's clients.
+    pub sentinel_data_port: Option<u16>,
+    /// The port on which the worker is a node of a Redis Cluster.
+    pub cluster_port: Option<u16>,
     /// The [`Announcement::instance_id`](super::founding::Announcement::instance_id) of this process.
     pub instance_id: u64,
     /// Like `replace`, if the operator has given a name.

@@ -253,6 +253,7 @@ impl NodeArgs {
             server_group: None,
             awaits_restore: false,
             sentinel: None,
+            cluster_port: None,
             peers: Vec::new(),
             cluster_id: self.cluster_id.clone(),
             from_cluster: self.from_cluster.clone(),

@@ -1,8 +1,9 @@
-//! The node's port: accepts connections and hands each one to the protocol that its first bytes indicate.
+//! The node's ports: accepts connections and hands each one to the protocol that its first bytes indicate.
 //!
 //! actix provides the acceptor and the network threads. A connection stays on the thread it was assigned to.
 
 use super::admission::{Admission, OpenConnection};
+use super::resp::Port;
 use super::resp::sentinel::{self, Sentinel};
 use super::socket::{Duplex, Socket};
 use super::{http, resp};
@@ -73,24 +74,21 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Binds the node's port, and its Sentinel port if it has one, and serves them on background threads.
+/// Binds the node's ports and serves them on background threads.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Io`] if the port cannot be bound or a thread cannot be started.
+/// [`ErrorCode::Io`] if a port cannot be bound or a thread cannot be started.
 pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     let options = node.options();
     let NodeOptions { host, port, .. } = options;
-    let failed_on = |port: u16| {
+    let failed_on = |port: u16, option: &'static str| {
         move |error: io::Error| {
             Error::new(ErrorCode::Io, format!("cannot listen on port {port} of {host}"))
                 .cause(error)
-                .hint("choose another port or --host, or stop the process that is using it")
+                .hint(format!("choose another {option} or --host, or stop the process that is using it"))
         }
     };
-    let failed = failed_on(*port);
-    let sockets = bind(host, *port).map_err(failed)?;
-    let address = sockets.first().map(TcpListener::local_addr).transpose().map_err(failed)?;
     // One CPU is left for the replica thread and LevelDB. A network thread that competes with them is often
     // preempted, which delays all of its connections.
     let default_threads = || system::cpu_count() - 1;
@@ -109,18 +107,33 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
         .workers(threads)
         .max_concurrent_connections((admission.capacity() + ACCEPT_HEADROOM).div_ceil(threads))
         .disable_signals();
-    for socket in &sockets {
-        let node = Arc::clone(node);
-        let admission = Arc::clone(&admission);
-        let handler = Arc::clone(&handler);
-        let factory = move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler));
-        server = server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
+    let mut sockets = Vec::new();
+    for (port, option) in [
+        (Port::Main, "port"),
+        (Port::SentinelData, "--sentinel-data-port"),
+        (Port::Cluster, "--cluster-port"),
+    ] {
+        let Some(number) = port.number(options) else { continue };
+        let failed = failed_on(number, option);
+        for socket in bind(host, number).map_err(failed)? {
+            let node = Arc::clone(node);
+            let admission = Arc::clone(&admission);
+            let handler = Arc::clone(&handler);
+            let factory =
+                move || service(Arc::clone(&node), Arc::clone(&admission), Arc::clone(&handler), port);
+            server =
+                server.listen("catstore", socket.try_clone().map_err(failed)?, factory).map_err(failed)?;
+            sockets.push(socket);
+        }
     }
+    let address =
+        sockets.first().map(TcpListener::local_addr).transpose().map_err(failed_on(*port, "port"))?;
+
     // Sentinel clients need no token, so they have a thread of their own.
     let mut sentinel_server = None;
     if let Some(options) = &options.sentinel {
         let sentinel = Sentinel::start(node, options)?;
-        let failed = failed_on(options.port);
+        let failed = failed_on(options.port, "--sentinel-port");
         let capacity = sentinel_admission.capacity() + ACCEPT_HEADROOM;
         let mut server = Server::build().workers(1).max_concurrent_connections(capacity).disable_signals();
         for socket in bind(host, options.port).map_err(failed)? {
@@ -269,11 +282,12 @@ impl node::Listener for Listener {
 /// and at shutdown, which is cheaper than actix's per-request timer.
 type IdleTracked = RefCell<HashMap<u64, Arc<OpenConnection>>>;
 
-/// The state of one network thread.
+/// The state of one network thread for one listening socket.
 struct NetworkThread<H> {
     node: Arc<Node>,
     admission: Arc<Admission>,
     http: H,
+    port: Port,
     idle_tracked: Rc<IdleTracked>,
 }
 
@@ -289,6 +303,7 @@ fn service(
     node: Arc<Node>,
     admission: Arc<Admission>,
     handler: Arc<http::Handler>,
+    port: Port,
 ) -> impl ServiceFactory<TcpStream, Config = (), Response = (), Error = (), InitError = ()> {
     fn_factory(move || {
         let node = Arc::clone(&node);
@@ -310,7 +325,7 @@ fn service(
             let idle_tracked = Rc::default();
             spawn_local(keep_blocking_pool_alive());
             spawn_local(close_idle_connections(Arc::clone(&node), Rc::clone(&idle_tracked)));
-            let thread = Rc::new(NetworkThread { node, admission, http, idle_tracked });
+            let thread = Rc::new(NetworkThread { node, admission, http, port, idle_tracked });
             Ok(fn_service(move |tcp| Rc::clone(&thread).accept(tcp)))
         }
     })
@@ -364,6 +379,8 @@ where
             opened = Box::pin(negotiate(&self.node, connection, tcp)) => opened?,
             () = input_closed => return Ok(()),
         };
+        // Opening another port in a firewall must not expose the HTTP API or the protocol of the nodes.
+        let protocol = if self.port == Port::Main { protocol } else { Protocol::Resp };
         let socket = Socket::new(stream, Arc::clone(connection));
         match protocol {
             Protocol::Http => connection.set_http(),
@@ -373,7 +390,7 @@ where
             Protocol::Http => self.http.call((socket.with_backpressure(), Some(connection.address))).await?,
             Protocol::Resp => {
                 connection.set_long_lived();
-                Box::pin(resp::serve(Arc::clone(&self.node), socket)).await
+                Box::pin(resp::serve(Arc::clone(&self.node), socket, self.port)).await
             }
             Protocol::Rpc => {
                 // Shutdown waits for the client connections in this gauge. Peer connections are excluded, because

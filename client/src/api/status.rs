@@ -424,6 +424,10 @@ pub struct NodeEntry {
     pub server: bool,
     /// The port on which a worker answers Sentinel commands.
     pub sentinel_port: Option<u16>,
+    /// The port to which Sentinel sends the worker's clients.
+    pub sentinel_data_port: Option<u16>,
+    /// The port on which the worker is a node of a Redis Cluster.
+    pub cluster_port: Option<u16>,
     /// Whether the masters chose the worker's group, and may therefore move the worker to another one.
     pub movable: bool,
     /// Whether the worker will move to another group, because a worker in a better location has joined its group.

@@ -93,6 +93,10 @@ pub struct MemberView {
     /// The port on which the worker answers Sentinel commands.
     #[serde(default)]
     pub sentinel_port: Option<u16>,
+    /// The port to which Sentinel sends the worker's clients.
+    pub sentinel_data_port: Option<u16>,
+    /// The port on which the worker is a node of a Redis Cluster.
+    pub cluster_port: Option<u16>,
     /// Whether the worker is part of a `catstore server`.
     #[serde(default)]
     pub server: bool,

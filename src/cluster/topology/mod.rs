@@ -614,6 +614,8 @@ impl Topology {
                 data: worker.data.clone(),
                 location: worker.location.clone(),
                 sentinel_port: worker.sentinel_port,
+                sentinel_data_port: worker.sentinel_data_port,
+                cluster_port: worker.cluster_port,
                 server: worker.server,
             };
             match worker.removal_reason {

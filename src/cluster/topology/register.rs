@@ -40,13 +40,25 @@ fn upsert_node(
 impl RegisterRequest {
     /// Returns the entry of the node as a member of `group`.
     pub fn entry(&self, group: u32) -> NodeEntry {
-        let RegisterRequest { uuid, address, data, start_count, run_id, location, sentinel_port, .. } =
-            self.clone();
         let server = self.server_group.is_some();
-        let movable = !server && self.clone.is_none() && self.replace.is_none();
-        let entry = NodeEntry { uuid, group, address, data, start_count, run_id, ..NodeEntry::default() };
-        let entry = NodeEntry { newest_version: self.newest_version, format: self.format, ..entry };
-        NodeEntry { location, server, sentinel_port, movable, quarantine: self.quarantine, ..entry }
+        NodeEntry {
+            uuid: self.uuid.clone(),
+            group,
+            address: self.address.clone(),
+            data: self.data.clone(),
+            start_count: self.start_count,
+            run_id: self.run_id,
+            newest_version: self.newest_version,
+            format: self.format,
+            location: self.location.clone(),
+            server,
+            sentinel_port: self.sentinel_port,
+            sentinel_data_port: self.sentinel_data_port,
+            cluster_port: self.cluster_port,
+            movable: !server && self.clone.is_none() && self.replace.is_none(),
+            quarantine: self.quarantine,
+            ..NodeEntry::default()
+        }
     }
 
     /// Returns whether a node at this node's address with the directory `data` is its predecessor.

@@ -574,16 +574,16 @@ fn topology_serialization_is_stable() {
         .unwrap();
     let stored = concat!(
         r#"{"cluster":"c","incarnation":0,"epoch":1012,"masters":["127.0.0.1:3000","127.0.0.1:3010"],"workers":{"#,
-        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":{"promotion":"worker 1"},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
+        r#""0":{"uuid":"a","group":0,"address":"127.0.0.1:3001","data":"/data/a","start_count":1,"run_id":7,"removal_reason":{"promotion":"worker 1"},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""1":{"uuid":"b","group":0,"address":"127.0.0.1:3002","data":"/data/b","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""2":{"uuid":"c","group":0,"address":"127.0.0.1:3003","data":"/data/c","start_count":1,"run_id":7,"removal_reason":null,"dead":true,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":false,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""3":{"uuid":"d","group":3,"address":"127.0.0.1:3009","data":"/data/d","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
         r#""slots":[{"first":0,"last":16637,"group":0}],"next_worker_index":4,"#,
         r#""groups":{"0":{"incarnation":2,"promoted":1,"bootstrap_worker":null,"draining":false,"dissolved":false,"name":null},"#,
         r#""3":{"incarnation":1,"promoted":null,"bootstrap_worker":null,"draining":true,"dissolved":false,"name":null}},"#,
-        r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":{"replaced_by_master":2},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
-        r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
+        r#""master_nodes":{"0":{"uuid":"m","group":0,"address":"127.0.0.1:3000","data":"/master/3000","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""1":{"uuid":"n","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":{"replaced_by_master":2},"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0},"#,
+        r#""2":{"uuid":"o","group":0,"address":"127.0.0.1:3010","data":"/master/3010","start_count":1,"run_id":7,"removal_reason":null,"dead":false,"zone":null,"host":"","server":false,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"movable":true,"displaced":false,"quarantine":null,"newest_version":0,"format":0}},"#,
         r#""next_master_index":3,"settings":{"replicas":3,"dead_after_ms":5000,"rebalance":true,"move_rate":null,"notify_flags":0,"awaits_restore":false},"#,
         r#""databases":{},"tokens":[],"#,
         r#""migrations":{"1":{"id":1,"slots":[{"first":0,"last":9}],"from":0,"to":3,"cancelled":true,"switched":false}},"next_migration_id":2,"#,
@@ -607,14 +607,14 @@ fn command_serialization_is_stable() {
                 health: health.clone(),
             },
             format!(
-                r#"{{"RegisterWorker":{{"request":{{"uuid":"a","run_id":7,"start_count":1,"address":"127.0.0.1:3001","data":"/data/a","index":null,"cluster":null,"group_incarnation":0,"clone":null,"replace":0,"accept_data_loss":false,"topology_version":[0,0],"location":{{"zone":null,"host":""}},"server_group":null,"sentinel_port":null,"instance_id":0,"replace_name":null,"quarantine":null,"newest_version":0,"format":0}},"alive":[1],"health":{health_json}}}}}"#
+                r#"{{"RegisterWorker":{{"request":{{"uuid":"a","run_id":7,"start_count":1,"address":"127.0.0.1:3001","data":"/data/a","index":null,"cluster":null,"group_incarnation":0,"clone":null,"replace":0,"accept_data_loss":false,"topology_version":[0,0],"location":{{"zone":null,"host":""}},"server_group":null,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"instance_id":0,"replace_name":null,"quarantine":null,"newest_version":0,"format":0}},"alive":[1],"health":{health_json}}}}}"#
             ),
         ),
         (TopologyCommand::SetWorkerDead { index: 1, dead: true }, r#"{"SetWorkerDead":{"index":1,"dead":true}}"#.into()),
         (TopologyCommand::Promote { index: 1, health }, format!(r#"{{"Promote":{{"index":1,"health":{health_json}}}}}"#)),
         (
             TopologyCommand::RegisterMaster { request: first_master(), alive: vec![0] },
-            r#"{"RegisterMaster":{"request":{"uuid":"m","run_id":7,"start_count":1,"address":"127.0.0.1:3000","data":"/master/3000","index":0,"cluster":"c","group_incarnation":0,"clone":null,"replace":null,"accept_data_loss":false,"topology_version":[0,0],"location":{"zone":null,"host":""},"server_group":null,"sentinel_port":null,"instance_id":0,"replace_name":null,"quarantine":null,"newest_version":0,"format":0},"alive":[0]}}"#.into(),
+            r#"{"RegisterMaster":{"request":{"uuid":"m","run_id":7,"start_count":1,"address":"127.0.0.1:3000","data":"/master/3000","index":0,"cluster":"c","group_incarnation":0,"clone":null,"replace":null,"accept_data_loss":false,"topology_version":[0,0],"location":{"zone":null,"host":""},"server_group":null,"sentinel_port":null,"sentinel_data_port":null,"cluster_port":null,"instance_id":0,"replace_name":null,"quarantine":null,"newest_version":0,"format":0},"alive":[0]}}"#.into(),
         ),
         (TopologyCommand::SetMasterDead { index: 1, dead: true }, r#"{"SetMasterDead":{"index":1,"dead":true}}"#.into()),
         (

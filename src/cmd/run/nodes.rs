@@ -19,6 +19,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+/// The default distance from the Sentinel port to its data port. Servers on one host often have consecutive Sentinel ports.
+const SENTINEL_DATA_OFFSET: u16 = 100;
+
 /// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
 const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
 /// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
@@ -160,10 +163,18 @@ struct StoreArgs {
     #[arg(long, value_name = "PORT", env = "CATSTORE_SENTINEL_PORT")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     sentinel_port: Option<u16>,
+    /// The port to which Sentinel sends its clients [default: --sentinel-port plus 100]
+    #[arg(long, value_name = "PORT", env = "CATSTORE_SENTINEL_DATA_PORT", requires = "sentinel_port")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    sentinel_data_port: Option<u16>,
     /// Service names to list for Sentinel clients that, like redis-py, look for theirs in the list
     #[arg(long, value_name = "NAME,…", env = "CATSTORE_SENTINEL_NAME", default_value = "mymaster,catstore")]
     #[arg(value_delimiter = ',', value_parser = parse_name)]
     sentinel_name: Vec<String>,
+    /// Serve Redis Cluster clients on this port, such as 7379
+    #[arg(long, value_name = "PORT", env = "CATSTORE_CLUSTER_PORT")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    cluster_port: Option<u16>,
 }
 
 /// A worker index, or `None` for an empty string. The alias stops clap from treating the value as optional.
@@ -276,7 +287,14 @@ impl StoreArgs {
                 format!("--max-value {} exceeds the limit of {MAX_VALUE_SIZE} bytes", self.max_value);
             return Err(Error::new(ErrorCode::Usage, detail).hint("use at most 64TiB"));
         }
-        node.sentinel = self.sentinel_port.map(|port| SentinelOptions { port, names: self.sentinel_name });
+        if let Some(port) = self.sentinel_port {
+            let Some(data_port) = self.sentinel_data_port.or(port.checked_add(SENTINEL_DATA_OFFSET)) else {
+                let detail = format!("--sentinel-port {port} leaves no room for its data port");
+                return Err(Error::new(ErrorCode::Usage, detail).hint("add --sentinel-data-port PORT"));
+            };
+            node.sentinel = Some(SentinelOptions { port, data_port, names: self.sentinel_name });
+        }
+        node.cluster_port = self.cluster_port;
         let worker = WorkerOptions {
             reserve: self.reserve.map_or_else(|| default_reserve(&node.data), |reserve| reserve as u64),
             clone: None,

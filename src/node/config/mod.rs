@@ -82,6 +82,8 @@ pub struct NodeOptions {
     pub server_group: Option<String>,
     /// If set, a worker answers Sentinel commands.
     pub sentinel: Option<SentinelOptions>,
+    /// The port on which a worker is a node of a Redis Cluster.
+    pub cluster_port: Option<u16>,
     /// Whether a cluster that this node creates keeps applications out until it has been restored.
     pub awaits_restore: bool,
     /// The nodes through which this one finds its cluster, as `host:port`: the `--peers` of a server, which are sorted,
@@ -102,6 +104,8 @@ pub struct NodeOptions {
 pub struct SentinelOptions {
     /// The port to listen on.
     pub port: u16,
+    /// The port to which clients are sent. There, a leader is a master and its followers are replicas.
+    pub data_port: u16,
     /// The service names to list, in addition to those of the databases.
     pub names: Vec<String>,
 }
@@ -260,6 +264,7 @@ mod tests {
             server_group: None,
             awaits_restore: false,
             sentinel: None,
+            cluster_port: None,
             peers: Vec::new(),
             cluster_id: None,
             from_cluster: None,

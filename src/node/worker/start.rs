@@ -120,6 +120,8 @@ fn first_request(worker: &Worker, run_id: u64, dir: &DataDir) -> RegisterRequest
         group_incarnation: identity.incarnation,
         cluster: identity.cluster.clone().or_else(|| shared.founding.cluster()),
         sentinel_port: shared.options.sentinel.as_ref().map(|sentinel| sentinel.port),
+        sentinel_data_port: shared.options.sentinel.as_ref().map(|sentinel| sentinel.data_port),
+        cluster_port: shared.options.cluster_port,
         clone: options.clone,
         replace: options.replace.as_ref().and_then(|index| index.parse().ok()),
         replace_name: options.replace.clone().filter(|name| name.parse::<u32>().is_err()),

@@ -1,5 +1,6 @@
 //! Executes a single command for an HTTP client, such as the command line of the web UI.
 
+use super::Port;
 use super::commands::{self, Behavior, CommandResult, Handler, Spec};
 use super::errors::from_error;
 use super::journal::{self, Call, Journal};
@@ -22,7 +23,7 @@ pub(in crate::server) fn run_command(
     database: u8,
     arguments: Vec<Bytes>,
 ) -> LocalBoxFuture<'static, Reply> {
-    let session = Session::new(Arc::clone(node), Arc::clone(connection), 0);
+    let session = Session::new(Arc::clone(node), Arc::clone(connection), Port::Main, 0);
     let mut session = Session { caller: Some(caller.clone()), database, ..session };
     Box::pin(async move {
         let Some(spec) = commands::find(&arguments[0]) else {

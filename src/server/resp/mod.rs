@@ -20,6 +20,7 @@ mod errors;
 mod journal;
 pub mod parser;
 mod pause;
+mod port;
 pub(super) mod sentinel;
 mod session;
 mod transaction;
@@ -27,3 +28,4 @@ mod transport;
 
 pub(super) use connection::serve;
 pub(super) use console::run_command;
+pub(super) use port::Port;

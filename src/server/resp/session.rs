@@ -1,5 +1,6 @@
 //! The state of a client that commands can read and change.
 
+use super::Port;
 use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Role, Tenant};
@@ -13,7 +14,6 @@ use crate::router::Options;
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
 use bytes::Bytes;
-use std::cell::Cell;
 use std::io;
 use std::sync::Arc;
 
@@ -29,24 +29,6 @@ pub(super) enum ReplyMode {
     SkipNext,
     /// Omit the reply to the current command.
     Skipping,
-}
-
-/// What a client takes the node for. See `commands/topology.rs`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    Undecided,
-    Standalone,
-    Cluster,
-}
-
-impl Mode {
-    /// Returns the name that `INFO` and `HELLO` report.
-    pub(super) fn as_str(self) -> &'static str {
-        match self {
-            Mode::Undecided | Mode::Standalone => "standalone",
-            Mode::Cluster => "cluster",
-        }
-    }
 }
 
 /// Which node a client sees as the master. See `commands/topology.rs`.
@@ -98,7 +80,7 @@ pub(super) struct Session {
     /// The token's permissions as of the last check, or `None` if the client is not authenticated.
     pub caller: Option<Caller>,
     pub resp3: bool,
-    pub mode: Cell<Mode>,
+    pub port: Port,
     pub replication: Replication,
     pub reply_mode: ReplyMode,
     pub tracking: Option<Arc<Tracking>>,
@@ -111,7 +93,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn new(node: Arc<Node>, connection: Arc<OpenConnection>, id: i64) -> Session {
+    pub(super) fn new(node: Arc<Node>, connection: Arc<OpenConnection>, port: Port, id: i64) -> Session {
         Session {
             caller: node.authenticate(b""),
             node,
@@ -122,7 +104,7 @@ impl Session {
             database: 0,
             token: Vec::new(),
             resp3: false,
-            mode: Cell::new(Mode::Undecided),
+            port,
             replication: Replication::ByLeader,
             reply_mode: ReplyMode::On,
             tracking: None,

@@ -1,13 +1,14 @@
 //! The Redis Cluster commands. Every node serves all keys, so cluster clients see a single shard.
 
-use super::topology::{host_and_port, offset, shard_members};
+use super::topology::{host_and_port, offset};
 use super::{CommandResult, Spec, bulk, fields, session};
 use crate::api::slots::{HASH_SLOT_COUNT, hash_slot};
 use crate::api::{ClusterView, GroupView, MemberView};
 use crate::kv::types::args::{Args, excerpt};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
+use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
-use crate::server::resp::session::{Mode, Session};
+use crate::server::resp::session::Session;
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("asking", 1, "fast", |_, _| Ok(Reply::Ok)),
@@ -66,11 +67,10 @@ fn cluster_info(view: &ClusterView) -> String {
 
 fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let node = &session.node;
-    if session.mode.get() == Mode::Standalone {
+    if session.port != Port::Cluster {
         return Err(CommandError::new("ERR This instance has cluster support disabled"));
     }
     if args.option(1) != "KEYSLOT" {
-        session.mode.set(Mode::Cluster);
         node.check_routes().map_err(|error| from_error(&error))?;
     }
     let view = &node.current_view();
@@ -146,4 +146,21 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         }
         _ => return Err(args.unknown_subcommand()),
     })
+}
+
+/// Returns the workers of the single shard that cluster clients see, starting with the primary.
+///
+/// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
+/// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
+/// live leader of a group that owns hash slots, so nodes that hear from a master agree on it.
+fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
+    let workers =
+        view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
+    let mut workers: Vec<_> = workers.collect();
+    workers.sort_by_cached_key(|(group, member)| {
+        let is_idle = view.slots.slots_of(group.group).hash_count() == 0;
+        let is_follower = group.leader != Some(member.index);
+        (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
+    });
+    workers.into_iter().map(|(_, member)| member).collect()
 }

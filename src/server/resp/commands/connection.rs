@@ -138,7 +138,7 @@ fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("version", bulk(REDIS_VERSION)),
         ("proto", Reply::Integer(if resp3 { 3 } else { 2 })),
         ("id", Reply::Integer(session.id)),
-        ("mode", bulk(session.mode.get().as_str())),
+        ("mode", bulk(session.port.mode())),
         (
             "role",
             bulk(if matches!(Standing::of(session), Standing::Master(_)) { "master" } else { "replica" }),
@@ -159,7 +159,7 @@ fn quit(session: &mut Session, _: &Args<'_>) -> CommandResult {
 
 fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
     session.connection.set_login(Login::default());
-    *session = Session::new(session.node.clone(), session.connection.clone(), session.id);
+    *session = Session::new(session.node.clone(), session.connection.clone(), session.port, session.id);
     Ok(Reply::Status("RESET".into()))
 }
 

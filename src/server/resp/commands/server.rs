@@ -1,7 +1,7 @@
 //! Commands that describe the node.
 
 use super::statistics::{self, SlowLogSetting};
-use super::topology::{host_and_port, is_read_only, replication_info};
+use super::topology::{is_read_only, own_port, replication_info};
 use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::api::DatabasePolicy;
@@ -15,8 +15,9 @@ use crate::kv::types::info::{
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, DatabaseCounts, NotifyFlags, Reply, glob};
 use crate::router::{Options, script_cache};
+use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
-use crate::server::resp::session::{Mode, Session};
+use crate::server::resp::session::Session;
 use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
 use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
@@ -234,10 +235,6 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
 /// `INFO [SECTION ...]`. Fields that catstore does not track, or cannot currently determine, are omitted.
 async fn info(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
-    let names_mode = |index| matches!(&args.option(index)[..], "SERVER" | "CLUSTER");
-    if session.mode.get() == Mode::Undecided && (1..args.len()).any(names_mode) {
-        session.mode.set(Mode::Standalone);
-    }
     let counts = OnceCell::new();
     let mut sections = Vec::new();
     for title in INFO_SECTIONS.split(' ') {
@@ -279,11 +276,11 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
         "Server" => format!(
             "redis_version:{REDIS_VERSION} server_name:catstore redis_mode:{} os:Linux arch_bits:{} \
              process_id:{} run_id:{:040x} tcp_port:{} server_time_usec:{} uptime_in_seconds:{} uptime_in_days:{}",
-            session.mode.get().as_str(),
+            session.port.mode(),
             usize::BITS,
             std::process::id(),
             node.info().map_or(0, |info| info.instance_id),
-            host_and_port(node.address()).1,
+            own_port(session),
             wall_clock_ms() * 1000,
             node.started_at.elapsed().as_secs(),
             node.started_at.elapsed().as_secs() / 86_400,
@@ -336,7 +333,7 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
         "Commandstats" => statistics::command_stats(session)?,
         "Errorstats" => statistics::error_stats(session)?,
         "Latencystats" => statistics::latency_stats(session)?,
-        "Cluster" => format!("cluster_enabled:{}", u8::from(session.mode.get() == Mode::Cluster)),
+        "Cluster" => format!("cluster_enabled:{}", u8::from(session.port == Port::Cluster)),
         "Keyspace" => {
             let InfoCounts { all, selected } = counts().await;
             let counts = all.as_ref().or(selected.as_ref())?;

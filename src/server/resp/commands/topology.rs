@@ -11,11 +11,11 @@
 
 use super::{CommandResult, Spec, bulk, session};
 use crate::api::slots::database_slots;
-use crate::api::{ClusterView, MemberView};
 use crate::kv::types::args::Args;
 use crate::kv::{CommandError, Reply};
+use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
-use crate::server::resp::session::{Mode, Replication, Session};
+use crate::server::resp::session::{Replication, Session};
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("role", 1, "noscript loading stale fast", role),
@@ -42,7 +42,7 @@ pub(super) enum Standing {
 
 impl Standing {
     pub(super) fn of(session: &Session) -> Standing {
-        if session.mode.get() == Mode::Cluster {
+        if session.port == Port::Cluster {
             return Standing::by_leader(session);
         }
         match &session.replication {
@@ -63,25 +63,22 @@ impl Standing {
         let node = &session.node;
         let view = node.current_view();
         let group = node.group().and_then(|group| view.group(group));
-        let (master, mut replicas) = match (session.mode.get(), group) {
-            (Mode::Cluster, _) => {
-                let mut members = shard_members(&view).into_iter();
-                (members.next(), members.collect())
+        let mut other = None;
+        let mut replicas = Vec::new();
+        if let Some(group) = group {
+            for member in group.members.iter().filter(|member| Some(member.index) != node.index()) {
+                let address = session.port.address_of(member);
+                if Some(member.index) == group.leader {
+                    other = Some(address.unwrap_or_else(|| member.address.clone()));
+                } else if member.voter && member.alive != Some(false) {
+                    replicas.extend(address);
+                }
             }
-            (Mode::Undecided | Mode::Standalone, Some(group)) => {
-                let followers =
-                    group.members.iter().filter(|member| member.voter && Some(member.index) != group.leader);
-                (group.leader.and_then(|leader| group.member(leader)), followers.collect())
-            }
-            (Mode::Undecided | Mode::Standalone, None) => (None, Vec::new()),
-        };
-        replicas.retain(|replica| replica.alive != Some(false));
-        let other =
-            master.filter(|master| Some(master.index) != node.index()).map(|master| master.address.clone());
+        }
         match other {
             master if node.check_health().is_err() => Standing::Replica { master, is_connected: false },
             Some(master) => Standing::Replica { master: Some(master), is_connected: true },
-            None => Standing::Master(replicas.iter().map(|replica| replica.address.clone()).collect()),
+            None => Standing::Master(replicas),
         }
     }
 }
@@ -91,21 +88,14 @@ pub(super) fn host_and_port(address: &str) -> (&str, i64) {
     (host.trim_start_matches('[').trim_end_matches(']'), port.parse().unwrap_or(0))
 }
 
-/// Returns the workers of the single shard that cluster clients see, starting with the primary.
-///
-/// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
-/// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
-/// live leader of a group that owns hash slots, so nodes that hear from a master agree on it.
-pub(super) fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
-    let workers =
-        view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
-    let mut workers: Vec<_> = workers.collect();
-    workers.sort_by_cached_key(|(group, member)| {
-        let is_idle = view.slots.slots_of(group.group).hash_count() == 0;
-        let is_follower = group.leader != Some(member.index);
-        (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
-    });
-    workers.into_iter().map(|(_, member)| member).collect()
+/// Returns the number of the port through which the client has connected.
+pub(super) fn own_port(session: &Session) -> i64 {
+    match session.port {
+        Port::Main => host_and_port(session.node.address()).1,
+        Port::SentinelData | Port::Cluster => {
+            session.port.number(session.node.options()).map_or(0, i64::from)
+        }
+    }
 }
 
 /// Returns the index of the last applied entry. Reads are linearizable on every node, so all of them have this offset.

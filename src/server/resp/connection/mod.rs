@@ -9,6 +9,7 @@ mod tracking;
 use self::pipeline::{PendingReply, Pipeline};
 use self::pubsub::next_delivery;
 use self::tracking::{ActiveTracking, next_invalidation};
+use super::Port;
 use super::clients::{ListedClient, id_of_connection};
 use super::commands::{self, Behavior, Control, Handler, Spec};
 use super::errors::{NO_AUTH, error_of, from_error};
@@ -64,10 +65,10 @@ const ABANDONED: CommandError =
         .with_kind(CommandErrorKind::UnknownOutcome);
 
 /// Serves a client until it disconnects or the node stops.
-pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket) {
+pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket, port: Port) {
     let _connected = GaugeGuard::new(&node.metrics.redis_connections);
     let id = id_of_connection(node.metrics.redis_connections_total.fetch_add(1, Ordering::Relaxed) + 1);
-    let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), id);
+    let session = Session::new(Arc::clone(&node), Arc::clone(&socket.connection), port, id);
     let mut client = Client {
         listing: ListedClient::new(&session, socket.tcp()),
         session,
