@@ -500,7 +500,8 @@ class Fleet:
         """A server loses all others, but not its clients, which must be sent away."""
         server = self.random.choice(self.servers)
         others = [other for other in self.servers if other is not server]
-        requests = [(3000, "PING"), (3000, "SUBSCRIBE news"), (3000, "BLPOP jobs 0"), (26379, "PSUBSCRIBE *")]
+        requests = [(3000, "PING"), (3000, "SUBSCRIBE news"), (3000, "BLPOP jobs 0")]
+        requests += [(26379, "PSUBSCRIBE *"), (26479, "PING")]
         clients = [Redis(server, port, timeout=20) for port, _ in requests]
         for client, (_, request) in zip(clients, requests):
             client.send(request)

@@ -229,6 +229,13 @@ impl Worker {
             if member.index == assignment.index || Some(member.index) == local_leader {
                 member.alive = Some(true);
             }
+            // The routes have the ports of the previous start until a master has registered this one.
+            if member.index == assignment.index {
+                let options = &self.shared.options;
+                member.sentinel_port = options.sentinel.as_ref().map(|sentinel| sentinel.port);
+                member.sentinel_data_port = options.sentinel.as_ref().map(|sentinel| sentinel.data_port);
+                member.cluster_port = options.cluster_port;
+            }
         }
         view
     }

@@ -2,6 +2,7 @@
 //!
 //! They have a port of their own, because clients expect `redis_mode:sentinel` there and trust every message on its
 //! channels. The port reveals only addresses, so it needs no token; applications rarely configure one for Sentinel.
+//! The addresses are those of [`Port::SentinelData`], where clients find the roles that they were told.
 //!
 //! Any node can serve a client, so a change of leader alone is no reason to reconnect. `+switch-master` is published
 //! only when a former leader has become unusable, also if the database has moved to another group since.
@@ -9,6 +10,7 @@
 //! Some clients believe the first Sentinel that answers. So a node names the last leader during an election, and closes
 //! the connection if it has none to name or is cut off.
 
+use super::Port;
 use super::encoder::{Encoder, Step, copy_bulk, write_number};
 use super::errors::login_error;
 use super::parser::{Arguments, Parser};
@@ -56,9 +58,9 @@ pub struct Sentinel {
     learned_names: Mutex<VecDeque<String>>,
     /// A recent [`Node::current_view`].
     view: RwLock<Arc<ClusterView>>,
-    /// The address of the last known leader of each group.
+    /// The [`data_address`] of the last known leader of each group.
     last_leaders: Mutex<BTreeMap<u32, String>>,
-    /// The nodes that clients may have been sent to, by address.
+    /// The nodes that clients may have been sent to, by their main address.
     named: Mutex<BTreeMap<String, NamedNode>>,
     /// Each element holds the messages for all services of one former leader.
     switches: broadcast::Sender<Arc<Vec<String>>>,
@@ -69,6 +71,7 @@ pub struct Sentinel {
 /// A node that has been the leader of some databases.
 #[derive(Clone)]
 struct NamedNode {
+    data_address: String,
     databases: BTreeSet<u8>,
     healthy_at: Instant,
 }
@@ -104,15 +107,18 @@ impl Sentinel {
     fn refresh(&self) {
         let view = self.node.current_view();
         let leaders = view.groups.iter().filter_map(|group| Some((group.group, leader(&view, group.group)?)));
-        self.last_leaders.lock().extend(leaders.map(|(group, address)| (group, address.to_owned())));
+        self.last_leaders.lock().extend(leaders.map(|(group, member)| (group, data_address(member))));
         let databases: BTreeSet<u8> = self.names.lock().iter().map(|name| database_of(name)).collect();
         let healthy_at = Instant::now();
         for database in databases {
-            let Some(address) = leader_of_database(&view, database) else { continue };
+            let Some(member) = leader_of_database(&view, database) else { continue };
             let mut named = self.named.lock();
-            let node = named
-                .entry(address.to_owned())
-                .or_insert(NamedNode { databases: BTreeSet::new(), healthy_at });
+            let node = named.entry(member.address.clone()).or_insert(NamedNode {
+                data_address: String::new(),
+                databases: BTreeSet::new(),
+                healthy_at,
+            });
+            node.data_address = data_address(member);
             node.databases.insert(database);
             node.healthy_at = healthy_at;
         }
@@ -123,8 +129,9 @@ impl Sentinel {
         let view = self.view();
         let mut former: Vec<(String, NamedNode)> = self.named.lock().clone().into_iter().collect();
         for (address, node) in &mut former {
-            node.databases
-                .retain(|database| leader_of_database(&view, *database).is_some_and(|now| now != address));
+            node.databases.retain(|database| {
+                leader_of_database(&view, *database).is_some_and(|now| now.address != *address)
+            });
         }
         former.retain(|(_, node)| !node.databases.is_empty());
         let probes = parallel_map(&former, |(address, _)| self.node.probe(address, PROBE_TIMEOUT));
@@ -138,7 +145,7 @@ impl Sentinel {
                     node.databases.retain(|database| !succeeded.databases.contains(database));
                     named.retain(|_, node| !node.databases.is_empty());
                     drop(named);
-                    self.publish_switch(&view, &succeeded.databases, &address);
+                    self.publish_switch(&view, &succeeded.databases, &succeeded.data_address);
                 }
             }
         }
@@ -148,7 +155,8 @@ impl Sentinel {
         let (old_host, old_port) = split(old);
         let names = self.names.lock();
         let messages = names.iter().filter(|name| databases.contains(&database_of(name))).map(|name| {
-            let (host, port) = split(leader_of_database(view, database_of(name)).unwrap_or_default());
+            let new = leader_of_database(view, database_of(name)).map(data_address).unwrap_or_default();
+            let (host, port) = split(&new);
             format!("{name} {old_host} {old_port} {host} {port}")
         });
         // Sending fails if there are no subscribers.
@@ -209,7 +217,7 @@ impl Sentinel {
         others.filter_map(describe).collect()
     }
 
-    /// Describes the voters of a service other than the last known leader.
+    /// Describes the voters of a service that have a data port, other than the last known leader.
     fn replicas(&self, name: &str) -> Vec<Reply> {
         let view = self.view();
         let Some((leader, group)) =
@@ -219,10 +227,11 @@ impl Sentinel {
         };
         let (leader_host, leader_port) = split(&leader);
         let describe = |member: &MemberView| {
-            let (host, port) = split(&member.address);
+            let address = Port::SentinelData.address_of(member).filter(|address| *address != leader)?;
+            let (host, port) = split(&address);
             let is_down = member.alive == Some(false);
-            record(&[
-                ("name", &member.address),
+            Some(record(&[
+                ("name", &address),
                 ("ip", host),
                 ("port", &port.to_string()),
                 ("runid", &format!("{}-{}", view.cluster, member.index)),
@@ -233,9 +242,9 @@ impl Sentinel {
                 ("master-port", &leader_port.to_string()),
                 ("slave-priority", "100"),
                 ("slave-repl-offset", "0"),
-            ])
+            ]))
         };
-        group.members.iter().filter(|member| member.voter && member.address != leader).map(describe).collect()
+        group.members.iter().filter(|member| member.voter).filter_map(describe).collect()
     }
 
     fn describe_service(&self, name: &str) -> Reply {
@@ -322,16 +331,21 @@ fn group_of(view: &ClusterView, name: &str) -> Option<u32> {
     owner(view, database_of(name))
 }
 
-fn leader_of_database(view: &ClusterView, database: u8) -> Option<&str> {
+fn leader_of_database(view: &ClusterView, database: u8) -> Option<&MemberView> {
     leader(view, owner(view, database)?)
 }
 
-fn leader(view: &ClusterView, group: u32) -> Option<&str> {
+fn leader(view: &ClusterView, group: u32) -> Option<&MemberView> {
     if view.forming {
         return None;
     }
     let group = view.group(group)?;
-    Some(&group.member(group.leader?)?.address)
+    group.member(group.leader?)
+}
+
+/// Returns the address to which the clients of `leader` are sent.
+fn data_address(leader: &MemberView) -> String {
+    Port::SentinelData.master_address(leader)
 }
 
 fn split(address: &str) -> (&str, u16) {

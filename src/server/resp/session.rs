@@ -34,9 +34,11 @@ pub(super) enum ReplyMode {
 /// Which node a client sees as the master. See `commands/topology.rs`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Replication {
-    ByLeader,
+    /// Like `ByPort`, but the client may still send the handshake that `node/affinity.rs` describes.
+    Initial,
+    ByPort,
     Master,
-    /// With the address of its master.
+    /// With the main address of its master.
     ReplicaOf(String),
 }
 
@@ -105,7 +107,7 @@ impl Session {
             token: Vec::new(),
             resp3: false,
             port,
-            replication: Replication::ByLeader,
+            replication: Replication::Initial,
             reply_mode: ReplyMode::On,
             tracking: None,
             overrides_caching: false,

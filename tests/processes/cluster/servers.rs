@@ -332,8 +332,11 @@ fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
 fn sentinel_names_the_leader_and_announces_its_loss() {
     let peers = Peers::new();
     let sentinel_ports = [free_port(), free_port(), free_port()];
+    let data_ports = [free_port(), free_port(), free_port()];
     let launch = |index: usize| {
-        peers.spec(peers.ports[index], &["--sentinel-port", &sentinel_ports[index].to_string()]).launch()
+        let sentinel = format!("--sentinel-port={}", sentinel_ports[index]);
+        let data = format!("--sentinel-data-port={}", data_ports[index]);
+        peers.spec(peers.ports[index], &[&sentinel, &data]).launch()
     };
     let mut servers = ready([0, 1, 2].map(launch));
     let ask =
@@ -341,8 +344,7 @@ fn sentinel_names_the_leader_and_announces_its_loss() {
     let bulk = |text: &str| Value::Bulk(text.into());
     let named = |index: usize| {
         let reply = ask(index, "SENTINEL get-master-addr-by-name jobs");
-        peers
-            .ports
+        data_ports
             .iter()
             .position(|port| reply == Value::Array(vec![bulk("127.0.0.1"), bulk(&port.to_string())]))
     };
@@ -354,11 +356,29 @@ fn sentinel_names_the_leader_and_announces_its_loss() {
     assert!(matches!(ask(other, "SENTINEL sentinels jobs"), Value::Array(others) if others.len() == 2));
     ask(other, "GET key").assert_error("this is the Sentinel port");
 
+    // The data ports confirm what Sentinel says, and name only each other.
+    let ask_data =
+        |index: usize, command: &str| Redis::connect(data_ports[index]).unwrap().query(command).unwrap();
+    wait_until("the follower is a replica of the leader", || {
+        let info = ask_data(leader, "INFO replication").text();
+        let is_listed = info.contains("role:master\r\nconnected_slaves:2")
+            && info.contains(&format!("port={}", data_ports[other]));
+        let follows = ask_data(other, "ROLE")
+            .text()
+            .starts_with(&format!("slave 127.0.0.1 {} connected", data_ports[leader]));
+        (is_listed && follows).then_some(())
+    });
+    assert!(ask(other, "SENTINEL replicas jobs").text().contains(&format!("port {}", data_ports[other])));
+    assert!(ask_data(other, "HELLO 2").text().contains("mode standalone role replica"));
+    ask_data(other, "CLUSTER INFO").assert_error("cluster support disabled");
+    assert_eq!(ask_data(other, "SET key value"), Value::ok());
+    assert_eq!(ask_data(leader, "WAIT 2 0"), Value::Integer(2));
+
     let mut subscriber = Redis::connect(sentinel_ports[other]).unwrap();
     subscriber.query("PSUBSCRIBE *").unwrap();
     servers[leader].kill();
     let new = wait_until("there is a new leader", || named(other).filter(|new| *new != leader));
-    let expected = bulk(&format!("jobs 127.0.0.1 {} 127.0.0.1 {}", peers.ports[leader], peers.ports[new]));
+    let expected = bulk(&format!("jobs 127.0.0.1 {} 127.0.0.1 {}", data_ports[leader], data_ports[new]));
     while !matches!(subscriber.read().unwrap(), Value::Array(message) if message[3] == expected) {}
 }
 

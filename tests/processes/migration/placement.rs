@@ -22,7 +22,9 @@ fn keys(node: &Node) -> u64 {
 fn new_group_receives_a_database_and_sentinel_follows_it() {
     let env = TestEnv::new();
     let sentinel_port = free_port();
-    let first = env.server(&["--sentinel-port", &sentinel_port.to_string()]);
+    let data_port = free_port().to_string();
+    let first =
+        env.server(&["--sentinel-port", &sentinel_port.to_string(), "--sentinel-data-port", &data_port]);
     fill(&first, 1);
     fill(&first, 2);
     wait_until("the sizes are reported", || (env.status(&first)["groups"][0]["keys"] == 32).then_some(()));
@@ -32,13 +34,14 @@ fn new_group_receives_a_database_and_sentinel_follows_it() {
 
     let mut sentinel = Redis::connect(sentinel_port).unwrap();
     assert!(matches!(sentinel.query("SENTINEL masters").unwrap(), Value::Array(names) if names.len() == 17));
+    // The second server has no data port, so its main port is named.
     wait_until("Sentinel names the new group", || {
         let address = sentinel.query("SENTINEL get-master-addr-by-name db1").unwrap().text();
         (address == format!("127.0.0.1 {}", second.port)).then_some(())
     });
     sentinel.query("SUBSCRIBE +switch-master").unwrap();
     env.run_at(&first, &["drain", "--group", "1"]).assert_exit(0);
-    let expected = format!("message +switch-master db1 127.0.0.1 {} 127.0.0.1 {}", second.port, first.port);
+    let expected = format!("message +switch-master db1 127.0.0.1 {} 127.0.0.1 {data_port}", second.port);
     assert_eq!(sentinel.read().unwrap().text(), expected);
 }
 

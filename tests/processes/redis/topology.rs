@@ -19,10 +19,9 @@ fn greet(node: &Node, handshake: &str) -> (Redis, Vec<Value>) {
 }
 
 #[test]
-fn each_handshake_shows_a_topology_that_redis_could_have() {
+fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
     let group = Group::start(3, &[]);
-    let leader = group.wait_stable();
-    let leader_port = group.servers[leader].port;
+    group.wait_stable();
     for (index, node) in group.servers.iter().enumerate() {
         // This client writes only to a master, and to all that `CLUSTER NODES` lists in turn.
         let (_, replies) = greet(node, &format!("{DOTNET};ECHO {index:016}"));
@@ -35,23 +34,16 @@ fn each_handshake_shows_a_topology_that_redis_could_have() {
 
         assert_eq!(greet(node, JEDIS).1, [Value::ok(), Value::ok()]);
 
-        let expected = if index == leader {
-            ["role master".to_owned(), "connected_slaves:2".into(), "master ".into()]
-        } else {
-            [
-                "role replica".into(),
-                format!("master_port:{leader_port}"),
-                format!("slave 127.0.0.1 {leader_port}"),
-            ]
-        };
-        wait_until("HELLO, INFO and ROLE name the leader", || {
+        let expected = ["mode standalone role master", "role:master\r\nconnected_slaves:0", "master "];
+        wait_until("HELLO, INFO and ROLE show a master", || {
             let (_, replies) = greet(node, LETTUCE);
-            [0, 2, 3].iter().zip(&expected).all(|(at, text)| replies[*at].text().contains(text)).then_some(())
+            [0, 2, 3].iter().zip(expected).all(|(at, text)| replies[*at].text().contains(text)).then_some(())
         });
 
-        let (_, replies) = greet(node, "CLUSTER NODES;INFO server");
-        assert_eq!(replies[0].text().matches("master").count(), 1);
-        assert!(replies[1].text().contains("redis_mode:cluster"));
+        // JuiceFS and rueidis switch to cluster mode unless their probe fails.
+        for reply in greet(node, "CLUSTER INFO;CLUSTER SLOTS;READONLY").1 {
+            reply.assert_error("cluster support disabled");
+        }
     }
 }
 

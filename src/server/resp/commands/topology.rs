@@ -1,16 +1,12 @@
-//! The topology that a client sees in `INFO`, `HELLO`, `ROLE` and `CLUSTER`.
+//! The topology that a client sees in `INFO`, `HELLO` and `ROLE`.
 //!
-//! Every node serves every command, but clients expect one of the topologies that Redis has. By default, each group is a
-//! master with writable replicas, as Sentinel describes it. A connection gets another view by what it asks:
-//!
-//! | Question | View |
-//! |---|---|
-//! | `CLUSTER` | A Redis Cluster with one shard |
-//! | `INFO server` or `INFO cluster`, before `CLUSTER` | The default, in which `CLUSTER` then fails |
-//! | `CONFIG GET replica-read-only` | One of the nodes that the client connects to is its master (`node/affinity.rs`). The others are read-only replicas. |
+//! Every node serves every command, but clients expect one of the topologies that Redis has. The [`Port`] decides which.
+//! The one exception is a client that takes turns between several masters: one of the nodes that it connects to is its
+//! master, and the others are read-only replicas (`node/affinity.rs`).
 
 use super::{CommandResult, Spec, bulk, session};
 use crate::api::slots::database_slots;
+use crate::error::ErrorCode;
 use crate::kv::types::args::Args;
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::Port;
@@ -42,43 +38,59 @@ pub(super) enum Standing {
 
 impl Standing {
     pub(super) fn of(session: &Session) -> Standing {
-        if session.port == Port::Cluster {
-            return Standing::by_leader(session);
-        }
         match &session.replication {
-            Replication::ByLeader => Standing::by_leader(session),
+            Replication::Initial | Replication::ByPort => match session.port {
+                Port::Main => Standing::standalone(session),
+                Port::SentinelData | Port::Cluster => Standing::by_leader(session),
+            },
             Replication::Master | Replication::ReplicaOf(_) if session.node.is_cut_off() => {
                 // The client would remember this role for a minute, even if the node recovered at once.
                 session.connection.close_input();
                 Standing::Replica { master: None, is_connected: false }
             }
             Replication::Master => Standing::Master(Vec::new()),
-            Replication::ReplicaOf(master) => {
-                Standing::Replica { master: Some(master.clone()), is_connected: true }
+            Replication::ReplicaOf(address) => {
+                let view = session.node.view();
+                let mut members = view.groups.iter().flat_map(|group| &group.members);
+                let master = match members.find(|member| member.address == *address) {
+                    Some(member) => session.port.master_address(member),
+                    None => address.clone(),
+                };
+                Standing::Replica { master: Some(master), is_connected: true }
             }
+        }
+    }
+
+    fn standalone(session: &Session) -> Standing {
+        match session.node.check_health() {
+            Ok(()) => Standing::Master(Vec::new()),
+            // The clients of a failed leader arrive during the election. Their commands can wait for it.
+            Err(error) if error.code() == ErrorCode::NoQuorum && !session.node.is_cut_off() => {
+                Standing::Master(Vec::new())
+            }
+            Err(_) => Standing::Replica { master: None, is_connected: false },
         }
     }
 
     fn by_leader(session: &Session) -> Standing {
         let node = &session.node;
         let view = node.current_view();
-        let group = node.group().and_then(|group| view.group(group));
-        let mut other = None;
+        let mut master = None;
         let mut replicas = Vec::new();
-        if let Some(group) = group {
+        if let Some(group) = node.group().and_then(|group| view.group(group)) {
             for member in group.members.iter().filter(|member| Some(member.index) != node.index()) {
-                let address = session.port.address_of(member);
                 if Some(member.index) == group.leader {
-                    other = Some(address.unwrap_or_else(|| member.address.clone()));
+                    master = Some(session.port.master_address(member));
                 } else if member.voter && member.alive != Some(false) {
-                    replicas.extend(address);
+                    replicas.extend(session.port.address_of(member));
                 }
             }
         }
-        match other {
-            master if node.check_health().is_err() => Standing::Replica { master, is_connected: false },
-            Some(master) => Standing::Replica { master: Some(master), is_connected: true },
-            None => Standing::Master(replicas),
+        let is_connected = node.check_health().is_ok();
+        if master.is_none() && is_connected {
+            Standing::Master(replicas)
+        } else {
+            Standing::Replica { master, is_connected }
         }
     }
 }
@@ -106,9 +118,10 @@ pub(super) fn offset(session: &Session) -> i64 {
 fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
     let offset = offset(session);
     // A client uses `ROLE` only to confirm what Sentinel has said, and would start again if a follower had answered first.
-    let standing = match session.replication {
-        Replication::ReplicaOf(_) => Standing::by_leader(session),
-        _ => Standing::of(session),
+    let standing = if is_read_only(session) && session.port == Port::SentinelData {
+        Standing::by_leader(session)
+    } else {
+        Standing::of(session)
     };
     Ok(Reply::Array(match standing {
         Standing::Master(replicas) => {

@@ -2,6 +2,7 @@
 
 use super::Client;
 use crate::clock;
+use crate::server::resp::Port;
 use crate::server::resp::session::Replication;
 use bytes::Bytes;
 use std::time::Duration;
@@ -12,14 +13,18 @@ const MAX_LOOKAHEAD_BYTES: usize = 1024;
 const LOOKAHEAD_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Client {
-    /// Runs before `CONFIG`, and acts on the first question whether replicas are read-only. A client without an ID sees a master.
+    /// Runs before `CONFIG`, and acts on the first question whether replicas are read-only.
+    /// Nothing changes for a client without an ID.
     pub(super) async fn choose_role(&mut self, arguments: &[Bytes]) {
         let is_question =
             matches!(arguments, [_, _, name] if name == "replica-read-only" || name == "slave-read-only");
-        if !is_question || self.session.replication != Replication::ByLeader {
+        if !is_question
+            || self.session.replication != Replication::Initial
+            || self.session.port == Port::Cluster
+        {
             return;
         }
-        self.session.replication = Replication::Master;
+        self.session.replication = Replication::ByPort;
         let Ok(Some(id)) = clock::timeout(LOOKAHEAD_TIMEOUT, self.peek_id()).await else { return };
         let Some(affinity) =
             self.session.node.choose_master((self.session.tenant(), id), &self.listing).await
@@ -27,9 +32,8 @@ impl Client {
             self.session.closing = true;
             return;
         };
-        if let Some(master) = affinity.master.clone() {
-            self.session.replication = Replication::ReplicaOf(master);
-        }
+        self.session.replication =
+            affinity.master.clone().map_or(Replication::Master, Replication::ReplicaOf);
         self.affinity = Some(Box::new(affinity));
     }
 
