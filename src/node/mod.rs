@@ -17,11 +17,13 @@
 //! | `login` | Checks the tokens of clients |
 //! | `monitoring` | Health, metrics and reports |
 //! | `affinity` | One master for each Redis client that connects to several nodes |
+//! | `copies` | Counts the followers that have the acknowledged writes |
 //! | `lifecycle` | The main thread, and graceful shutdown |
 //! | `service` | Serves the requests of other nodes and of operators |
 
 mod affinity;
 mod config;
+mod copies;
 mod lifecycle;
 mod login;
 mod master;
@@ -40,6 +42,7 @@ pub use config::tls::NodeTls;
 pub use config::tokens::{TokenFile, Tokens};
 pub use config::{MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, shell_quote};
 pub use config::{address, tokens};
+pub use copies::CopyCounter;
 pub use lifecycle::{Listener, run, wait_until};
 pub use login::Login;
 pub use master::recovery::recover_topology;

@@ -132,6 +132,8 @@ pub enum Method {
     Claims,
     /// Queries the subscriptions or the scripts of a node.
     Ask,
+    /// Asks a leader how much of its log the followers have.
+    Copies,
 }
 
 impl Method {
@@ -161,6 +163,7 @@ impl Method {
         Method::Report,
         Method::Claims,
         Method::Ask,
+        Method::Copies,
     ];
 }
 

@@ -67,6 +67,17 @@ endpoints! {
     Report on Control: (Caller, ReportKind) => Blob;
     /// Returns a node's claim to each of some Redis clients that are connected to the caller.
     Claims on Control: Vec<ClientId> => Vec<Option<ClaimState>>;
+    /// Returns the progress of a group, if the node is certain to be its leader.
+    Copies on Wait: u32 => Option<LogProgress>;
+}
+
+/// How much of a leader's log the other voters have.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LogProgress {
+    /// No acknowledged write has a higher index.
+    pub applied: u64,
+    /// The last index that each of them has synced.
+    pub synced_by_followers: Vec<u64>,
 }
 
 /// The ID that a Redis client has chosen, within the tenant of its token.

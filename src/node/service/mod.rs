@@ -7,12 +7,13 @@ mod databases;
 pub use databases::FIRST_TOKEN_NAME;
 
 use super::Node;
+use super::copies::own_progress;
 use super::master::requests;
 use super::monitoring::health;
 use super::monitoring::reports::own_part;
 use super::peers::endpoints::{
-    Admin, Announce, Claims, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend, RaftControl,
-    RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
+    Admin, Announce, Claims, Copies, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend,
+    RaftControl, RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
     SnapshotChunkRequest,
 };
 use super::shared::founding;
@@ -226,6 +227,7 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
     let deadline = request.deadline;
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
+        Method::Copies => RpcReply::new::<Copies>(&own_progress(node, request.decode::<Copies>()?)),
         Method::Claims => {
             let clients = request.decode::<Claims>()?;
             let mut table = node.affinities.lock();

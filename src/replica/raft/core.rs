@@ -724,6 +724,13 @@ impl<L: RaftLog> Core<L> {
         recent.map(|(id, _)| *id).collect()
     }
 
+    /// Returns the last index that each other voter has synced to its log. Meaningful only on the leader.
+    pub fn synced_by_followers(&self) -> impl Iterator<Item = u64> {
+        let raft = &self.node.raft;
+        let followers = self.membership.voters.iter().filter(move |id| **id != raft.id);
+        followers.filter_map(move |id| Some(raft.prs().get(*id)?.matched))
+    }
+
     /// Returns the current configuration.
     pub fn membership(&self) -> &ConfState {
         &self.membership

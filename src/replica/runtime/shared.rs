@@ -39,6 +39,8 @@ pub struct ReplicaStats {
     pub active: Vec<u32>,
     /// On a leader, those of them that apply what it sends.
     pub keeping_up: Vec<u32>,
+    /// On a leader, the last index that each other voter has synced to its log.
+    pub synced_by_followers: Vec<u64>,
     /// The members that this one hears from.
     pub in_contact: Vec<u32>,
     /// Whether this member has just started, and waits to hear from the others.

@@ -47,6 +47,29 @@ fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
     }
 }
 
+#[test]
+fn wait_counts_the_followers_that_have_the_write() {
+    let mut group = Group::start(3, &[]);
+    let leader = group.wait_stable();
+    let follower = (leader + 1) % 3;
+    let absent = (leader + 2) % 3;
+    let run = |node: &Node, commands: &str| Value::Array(greet(node, commands).1).text();
+    for node in &group.servers {
+        assert_eq!(run(node, "SET a 1;WAIT 2 0;WAITAOF 1 2 0;WAIT 9 0"), "OK 2 1 2 2");
+    }
+
+    group.servers[absent].kill();
+    for index in [leader, follower] {
+        let node = &group.servers[index];
+        assert_eq!(run(node, "SET a 2;WAIT 1 0;WAIT 2 50"), "OK 1 1");
+        assert_eq!(run(node, "MULTI;WAIT 2 0;EXEC"), "OK QUEUED 1");
+    }
+    let (mut waiting, _) = greet(&group.servers[follower], "SET a 3");
+    waiting.send(&encode_command(&["WAIT", "2", "0"])).unwrap();
+    group.servers[absent].restart();
+    assert_eq!(waiting.read().unwrap(), Value::Integer(2));
+}
+
 /// Sends the handshake of a .NET client, each command on its own. Returns the connection, and whether it leads to a master.
 fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
     let mut redis = Redis::connect(port).ok()?;

@@ -551,6 +551,10 @@ where
             stats.last_index = core.last_index();
             stats.last_term = core.last_term();
             stats.applied = member.machine().position().index;
+            stats.synced_by_followers.clear();
+            if core.is_leader() {
+                stats.synced_by_followers.extend(core.synced_by_followers());
+            }
             stats.syncs = core.log().sync_count();
             stats.queue = member.queued() as u64;
             stats.entries += outputs.entries;

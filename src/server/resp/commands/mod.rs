@@ -13,8 +13,10 @@ mod server;
 mod statistics;
 mod topology;
 mod tracking;
+mod wait;
 
 pub(super) use script::{fetch_script, lacks_script};
+pub(super) use wait::await_replicas;
 
 use super::session::Session;
 use crate::access::Role;
@@ -65,6 +67,8 @@ pub(super) enum Behavior {
     PongsWhileSubscribed,
     /// Pending invalidations are delivered before its reply.
     AwaitsInvalidations,
+    /// Outside of a transaction, [`await_replicas`] answers it.
+    AwaitsReplicas,
     /// It changes which keys are tracked.
     ChangesTracking,
     /// It does not use up a preceding `CLIENT CACHING`.

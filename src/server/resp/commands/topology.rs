@@ -4,22 +4,17 @@
 //! The one exception is a client that takes turns between several masters: one of the nodes that it connects to is its
 //! master, and the others are read-only replicas (`node/affinity.rs`).
 
-use super::{CommandResult, Spec, bulk, session};
-use crate::api::slots::database_slots;
+use super::{Behavior, CommandResult, Spec, bulk, session, wait};
 use crate::error::ErrorCode;
+use crate::kv::Reply;
 use crate::kv::types::args::Args;
-use crate::kv::{CommandError, Reply};
 use crate::server::resp::Port;
-use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Replication, Session};
 
 pub(super) const COMMANDS: &[Spec] = &[
     session("role", 1, "noscript loading stale fast", role),
-    session("wait", 3, "noscript", |session, args| {
-        args.integer(1).and(args.integer(2))?;
-        durable_copies(session)
-    }),
-    session("waitaof", 4, "noscript", wait_for_disks),
+    session("wait", 3, "noscript", wait::reply_at_once).with(&[Behavior::AwaitsReplicas]),
+    session("waitaof", 4, "noscript", wait::reply_at_once).with(&[Behavior::AwaitsReplicas]),
 ];
 
 /// Returns whether the client must not write to this node. It would send the writes that it had queued while the node was
@@ -167,28 +162,4 @@ pub(super) fn replication_info(session: &Session) -> String {
     };
     let raft_role = Some(session.node.stats().raft.role).filter(|role| !role.is_empty()).unwrap_or("none");
     format!("{fields} master_repl_offset:{offset} raft_role:{raft_role}")
-}
-
-/// Returns the number of followers that are guaranteed to have each acknowledged write on disk, which is the quorum size of
-/// the database's smallest group minus one for the leader.
-fn durable_copies(session: &Session) -> CommandResult {
-    session.node.check_routes().map_err(|error| from_error(&error))?;
-    let view = session.node.current_view();
-    let owners = view
-        .slots
-        .groups_owning(&database_slots(session.database))
-        .into_iter()
-        .filter_map(|group| view.group(group));
-    let followers = owners.map(|group| group.members.iter().filter(|member| member.voter).count() / 2);
-    Ok(Reply::Integer(followers.min().unwrap_or(0) as i64))
-}
-
-/// `WAITAOF local replicas timeout`
-fn wait_for_disks(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    match [args.integer(1)?, args.integer(2)?, args.integer(3)?] {
-        [..0 | 2.., _, _] => Err(CommandError::new("ERR value is out of range, value must between 0 and 1")),
-        [_, ..0, _] => Err(CommandError::new("ERR value is out of range, must be positive")),
-        [_, _, ..0] => Err(CommandError::new("ERR timeout is negative")),
-        _ => Ok(Reply::Array(vec![Reply::Integer(1), durable_copies(session)?])),
-    }
 }

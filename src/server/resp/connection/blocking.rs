@@ -1,7 +1,7 @@
 //! Waits for a blocking command to complete, or for a pause to end, while monitoring the connection.
 
 use super::pubsub::next_delivery;
-use super::{Client, size_of_request};
+use super::{ABANDONED, Client, size_of_request, unless_abandoned};
 use crate::access::Role;
 use crate::kv::{Command, CommandError, Reply};
 use crate::limits::GaugeGuard;
@@ -14,7 +14,7 @@ use std::cell::Cell;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum input that is buffered while the client is blocked. Reading continues in order to detect a disconnect.
 const MAX_READ_AHEAD_BYTES: usize = 16 << 20;
@@ -60,6 +60,18 @@ impl Client {
         }
         self.transport.pending_request_bytes = 0;
         self.session.check_token_unchanged()
+    }
+
+    /// Executes `WAIT` or `WAITAOF`, after sending the replies to earlier commands.
+    pub(super) async fn await_replicas(&mut self, arguments: &[Bytes]) -> Result<Reply, CommandError> {
+        let args = self.session.args(arguments);
+        let mut reply = None;
+        if self.transport.write_now().transpose().is_ok() {
+            let execution = commands::await_replicas(&self.session, &args);
+            reply = unless_abandoned(execution, &mut self.transport, Instant::now()).await;
+        }
+        self.session.closing |= reply.is_none();
+        reply.unwrap_or(Err(ABANDONED))
     }
 
     /// Executes a blocking command, and sends the replies to earlier commands while it waits. Returns `None` if the

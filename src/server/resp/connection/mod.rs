@@ -681,6 +681,9 @@ impl Client {
         if spec.has(Behavior::MayChooseRole) {
             Box::pin(self.choose_role(arguments)).await;
         }
+        if spec.has(Behavior::AwaitsReplicas) {
+            return Box::pin(self.await_replicas(arguments)).await;
+        }
         if spec.has(Behavior::ResetsConnection) {
             self.transaction = TransactionState::default();
             self.subscriber = None;
