@@ -28,6 +28,9 @@ x-server: &server
   command: server --peers alpha,beta,gamma
   environment:
     CATSTORE_TOKEN_FILE: /etc/catstore/token
+    # These ports are not published, because they send clients to names that only other containers can resolve.
+    CATSTORE_SENTINEL_PORT: 26379
+    CATSTORE_CLUSTER_PORT: 7379
   depends_on:
     create-token:
       condition: service_completed_successfully

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import shutil
+import socket
 import ssl
 import sys
 import urllib.request
@@ -26,6 +27,7 @@ EVERYTHING = {
     "groups": [{"name": "default", "replicas": 3}, {"name": "b", "replicas": 3}],
     "tls": {"existingSecret": "certificates"},
     "sentinel": {"enabled": True},
+    "redisCluster": {"enabled": True},
     "serviceMonitor": {"enabled": True},
     "antiAffinity": "preferred",
     "extraArgs": ["--cache", "64MiB"],
@@ -129,6 +131,17 @@ def probe(machine, container, kind):
     return urllib.request.urlopen(url, timeout=5, context=ssl._create_unverified_context()).status == 200
 
 
+def check_ports(objects, machine, container):
+    """Checks that the server listens on every declared port, and that the Services and the NetworkPolicy have them all."""
+    declared = {port["containerPort"] for port in container["ports"]}
+    for port in declared:
+        socket.create_connection((machine.ip, port), timeout=5).close()
+    services = [each["spec"] for each in objects if each["kind"] == "Service"]
+    rules = [each["spec"]["ingress"][0] for each in objects if each["kind"] == "NetworkPolicy"]
+    for each in services + rules:
+        assert {port["port"] for port in each["ports"]} == declared, each
+
+
 def run_pods(objects):
     with Site() as site:
         sh(BINARY, "token", "--tls", "catstore.default.svc", "--san", f"*.{DOMAIN}", cwd=site.directory)
@@ -141,6 +154,7 @@ def run_pods(objects):
         for machine, _, container in pods:
             for kind in ["livenessProbe", "readinessProbe"]:
                 wait_until(f"the {kind} of {machine.name} passes", lambda: probe(machine, container, kind))
+            check_ports(objects, machine, container)
         env = pods[-1][1]
         sh(BINARY, "put", "A", "happy", env=env)
         expected = [(16384 // len(sets), each["spec"]["replicas"]) for each in sets]

@@ -36,7 +36,14 @@ tls:
 sentinel:
   enabled: false
   port: 26379
+  # Sentinel sends its clients to this port of a pod.
+  dataPort: 26479
   names: [mymaster, catstore]
+
+# For Redis Cluster clients. Like those of Sentinel, they must be able to reach each pod by its name.
+redisCluster:
+  enabled: false
+  port: 7379
 
 backup:
   # An s3://BUCKET/PREFIX. With it, every write is archived, and any moment can be restored.

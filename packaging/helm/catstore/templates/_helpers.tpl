@@ -41,5 +41,9 @@ app.kubernetes.io/managed-by: {{ .Release.Service }}
 - {name: catstore, port: {{ .Values.port }}, targetPort: catstore}
 {{- if .Values.sentinel.enabled }}
 - {name: sentinel, port: {{ .Values.sentinel.port }}, targetPort: sentinel}
+- {name: sentinel-data, port: {{ .Values.sentinel.dataPort }}, targetPort: sentinel-data}
+{{- end }}
+{{- if .Values.redisCluster.enabled }}
+- {name: cluster, port: {{ .Values.redisCluster.port }}, targetPort: cluster}
 {{- end }}
 {{- end -}}

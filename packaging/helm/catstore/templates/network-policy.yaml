@@ -13,6 +13,10 @@ spec:
         - port: {{ .Values.port }}
         {{- if .Values.sentinel.enabled }}
         - port: {{ .Values.sentinel.port }}
+        - port: {{ .Values.sentinel.dataPort }}
+        {{- end }}
+        {{- if .Values.redisCluster.enabled }}
+        - port: {{ .Values.redisCluster.port }}
         {{- end }}
       from:
         - podSelector:

@@ -74,6 +74,10 @@ spec:
             {{- if $.Values.sentinel.enabled }}
             - --sentinel-port={{ $.Values.sentinel.port }}
             - --sentinel-name={{ join "," $.Values.sentinel.names }}
+            - --sentinel-data-port={{ $.Values.sentinel.dataPort }}
+            {{- end }}
+            {{- if $.Values.redisCluster.enabled }}
+            - --cluster-port={{ $.Values.redisCluster.port }}
             {{- end }}
             {{- with $.Values.clusterId }}
             - --cluster-id={{ . }}
@@ -107,6 +111,10 @@ spec:
             - {name: catstore, containerPort: {{ $.Values.port }}}
             {{- if $.Values.sentinel.enabled }}
             - {name: sentinel, containerPort: {{ $.Values.sentinel.port }}}
+            - {name: sentinel-data, containerPort: {{ $.Values.sentinel.dataPort }}}
+            {{- end }}
+            {{- if $.Values.redisCluster.enabled }}
+            - {name: cluster, containerPort: {{ $.Values.redisCluster.port }}}
             {{- end }}
           livenessProbe:
             httpGet: {path: /livez, port: catstore, scheme: {{ $scheme }}}
