@@ -12,19 +12,17 @@ fn redis(node: &Node, command: &str) -> Value {
     Redis::connect(node.port).unwrap().query(command).unwrap()
 }
 
-/// Returns whether `ROLE` says that the node is a master, or a replica that is connected to one.
-fn has_working_role(node: &Node) -> bool {
-    redis(node, "ROLE").text().split(' ').any(|word| matches!(word, "master" | "connected"))
-}
-
 /// Waits until every kind of health check gives the expected result.
 fn wait_for_health(node: &Node, healthy: bool) {
     let status = if healthy { 200 } else { 503 };
     wait_until(&format!("the health checks of {} report {status}", node.ready_line), || {
         node.get("/livez").assert_status(200);
         let http_status_matches = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
-        let pong = redis(node, "PING") == Value::Simple("PONG".into());
-        (http_status_matches && pong == healthy && has_working_role(node) == healthy).then_some(())
+        // A node that is cut off closes its connections.
+        let mut client = Redis::connect(node.port).unwrap();
+        let pong = client.query("PING").ok()? == Value::Simple("PONG".into());
+        let is_master = client.query("ROLE").ok()?.text().starts_with("master");
+        (http_status_matches && pong == healthy && is_master == healthy).then_some(())
     });
 }
 
