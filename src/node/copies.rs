@@ -7,12 +7,13 @@ use super::Node;
 use super::peers::endpoints::{Copies, LogProgress};
 use crate::api::GroupView;
 use crate::clock::Instant;
+use crate::replica::Leader;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// After this long, the group may have another leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Counts the copies of the writes that were acknowledged before it was created.
 #[derive(Default)]
@@ -57,23 +58,26 @@ fn voters(group: &GroupView) -> usize {
 }
 
 async fn ask_leader(node: &Node, group: &GroupView) -> Option<LogProgress> {
-    if let Some(progress) = own_progress(node, group.group) {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    if let Some(progress) = own_progress(node, group.group, deadline).await {
         return Some(progress);
     }
     // Without a master, this node does not know who leads another group.
     let candidates =
         group.members.iter().filter(|member| group.leader.is_none_or(|leader| leader == member.index));
     let client = node.shared.peers.client();
-    let deadline = Instant::now() + LEADER_TIMEOUT;
     let calls = candidates.map(|member| client.call::<Copies>(&member.address, &group.group, deadline));
     join_all(calls).await.into_iter().find_map(|answer| answer.ok().flatten())
 }
 
-/// Returns the progress of `group` if this node has its lease, and has thus applied every acknowledged write.
-pub(super) fn own_progress(node: &Node, group: u32) -> Option<LogProgress> {
+/// Returns the progress of `group` if this node leads it, and has applied every acknowledged write.
+pub(super) async fn own_progress(node: &Node, group: u32, deadline: Instant) -> Option<LogProgress> {
     let replica = node.replica().ok()?;
-    if node.group() != Some(group) || !replica.has_lease() {
+    if node.group() != Some(group) || !matches!(replica.leader(), Leader::Local) {
         return None;
+    }
+    if replica.leased_snapshot().ok()?.is_none() {
+        replica.confirmed_snapshot(deadline).await.ok()?;
     }
     let stats = replica.stats();
     Some(LogProgress { applied: stats.applied, synced_by_followers: stats.synced_by_followers })

@@ -227,7 +227,9 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
     let deadline = request.deadline;
     Ok(match request.method {
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
-        Method::Copies => RpcReply::new::<Copies>(&own_progress(node, request.decode::<Copies>()?)),
+        Method::Copies => {
+            RpcReply::new::<Copies>(&own_progress(node, request.decode::<Copies>()?, deadline).await)
+        }
         Method::Claims => {
             let clients = request.decode::<Claims>()?;
             let mut table = node.affinities.lock();
