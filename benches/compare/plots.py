@@ -119,7 +119,7 @@ def _scale(results):
     memory.yaxis.set_major_formatter("{x:,.0f}")
     group_counts = {}
     for case in results.cases("groups"):
-        style = "-" if case.title.endswith("owner") else "--"
+        style = {"owner": "-", "client": ":"}.get(case.title.split()[-1], "--")
         _line(groups, _by_column(case), color=colors[case.title.split()[0]], linestyle=style, label=case.title)
         group_counts.update({int(column): column for column in case.columns})
     _finish(groups, "Requests/s by group count", group_counts, scale="linear")

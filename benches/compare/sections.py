@@ -14,6 +14,7 @@ from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
 from .workloads import (
     BullMQ,
+    ClusterClient,
     JobQueue,
     Mix,
     PerWorker,
@@ -265,13 +266,17 @@ def groups(runner):
         tags = server.hash_tags()
         for prefix in ["", *tags.values()]:
             server.load(replace(data, prefix=prefix + data.prefix))
-        clusters.append((server, {"to the owner": tags, "to any worker": dict.fromkeys(tags, "")}))
+        ClusterClient.load(data.size, server)
+        clusters.append((server, {"to the owner": tags, "to any server": dict.fromkeys(tags, "")}))
     for cgroup in cgroups:
         cgroup.limit_cpu(runner.settings.worker_cpu_share)
-    for name, route in itertools.product(["GET", "SET"], ["to the owner", "to any worker"]):
+    for name in "GET", "SET":
         command = string_command(name, data)
-        contenders = [(server, PerWorker(**command, key_prefixes=routes[route])) for server, routes in clusters]
-        runner.compare(f"{name} {route}", None, contenders, duration=1.5)
+        for route in "to the owner", "to any server":
+            contenders = [(server, PerWorker(**command, key_prefixes=routes[route])) for server, routes in clusters]
+            runner.compare(f"{name} {route}", None, contenders, duration=5)
+        contenders = [(server, ClusterClient.of(name, data.size, server)) for server, _ in clusters]
+        runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
 COMPARISON = [cloud, strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]

@@ -186,12 +186,14 @@ class Catstore(Server):
         super().__init__(directory)
         self.replicas, self.groups, self.cgroups = replicas, groups, dict(enumerate(cgroups))
         self.ports = [free_port() for _ in range(max(replicas, groups))]
+        self.cluster_ports = [free_port() for _ in self.ports]
 
     def start(self):
         addresses = [f"127.0.0.1:{self.peer_port(port)}" for port in self.ports]
         peers = ",".join(addresses[: self.replicas])
         for index, port in enumerate(self.ports):
             options = ["--peers", peers, "--advertise", addresses[index], "--data", self.directory / f"server-{index}"]
+            options += ["--cluster-port", self.cluster_ports[index]]
             group = ["--group", f"group-{index}"] if index >= self.replicas else []
             self.spawn([CATSTORE, "server", port, *options, *group], self.cgroups.get(index))
             # The founders start together. The others join one at a time, so that server N creates group N.
@@ -225,7 +227,7 @@ class Catstore(Server):
         """Returns a dictionary that maps each server's port to a hash tag owned by that server's group."""
         ranges, tags = self.status()["slots"], {}
         for tag in (f"{{{number}}}" for number in range(1000)):
-            slot = resp.call(self.ports[0], "CLUSTER", "KEYSLOT", tag)
+            slot = resp.call(self.cluster_ports[0], "CLUSTER", "KEYSLOT", tag)
             group = next(owned["group"] for owned in ranges if owned["first"] <= slot <= owned["last"])
             tags.setdefault(self.ports[group], tag)
             if len(tags) == self.groups:

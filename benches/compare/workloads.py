@@ -13,9 +13,10 @@ from pathlib import Path
 
 from . import resp
 from .servers import Dataset, Etcd
-from .system import Failure, run, run_all
+from .system import ROOT, Failure, run, run_all
 
 CONNECTIONS = 50
+SLOTS = 16384
 
 
 @dataclass(frozen=True)
@@ -83,6 +84,8 @@ class RedisBenchmark(Workload):
     connections: int = CONNECTIONS
     pipeline: int = 1
 
+    program = ("redis-benchmark",)
+
     def clients(self, server):
         """Returns the port and the command of each redis-benchmark process."""
         return [(server.port, self.command)]
@@ -102,7 +105,7 @@ class RedisBenchmark(Workload):
         count = max(1, count // len(clients) // self.pipeline) * self.pipeline
         options = ["--csv", "-n", count, "-r", self.keys, "-c", self.connections, "-P", self.pipeline]
         cpu = _children_cpu_seconds()
-        commands = [["redis-benchmark", "-p", port, *options, *command] for port, command in clients]
+        commands = [[*self.program, "-p", port, *options, *command] for port, command in clients]
         # redis-benchmark never exits if it cannot connect.
         outputs = run_all(commands, timeout=resp.TIMEOUT_SECONDS)
         # The last columns are requests per second, mean, min, p50, p95, p99 and max.
@@ -143,6 +146,37 @@ class PerWorker(RedisBenchmark):
     def clients(self, server):
         name, key, *rest = self.command
         return [(port, (name, prefix + key, *rest)) for port, prefix in self.key_prefixes.items()]
+
+
+@dataclass(frozen=True)
+class ClusterClient(RedisBenchmark):
+    """Runs `valkey-benchmark --cluster`, which is given one address and finds the owners itself.
+
+    It replaces `{tag}` with the hash tag of a random slot, so there is one key per slot. It notices the end of a run up
+    to 250 ms late, which lowers the rate of a short one.
+    """
+
+    # redis-benchmark refuses a cluster with one master.
+    program = (ROOT / "target/valkey/bin/valkey-benchmark", "--cluster")
+
+    @classmethod
+    def of(cls, name, size, server):
+        """Returns the `GET` or `SET` workload, with as many connections as `PerWorker` opens."""
+        value = [text_value(size)] if name == "SET" else []
+        return cls((name, "slot:{tag}", *value), keys=1, connections=CONNECTIONS * server.groups)
+
+    @classmethod
+    def load(cls, size, server):
+        """Writes until 99% of the keys exist. Only the tool knows its hash tags."""
+        goal = resp.call(server.port, "DBSIZE") + 0.99 * SLOTS
+        for _ in range(30):
+            cls.of("SET", size, server).run(server, SLOTS)
+            if resp.call(server.port, "DBSIZE") >= goal:
+                return
+        raise Failure("valkey-benchmark --cluster does not write to all slots")
+
+    def clients(self, server):
+        return [(server.cluster_ports[0], self.command)]
 
 
 @dataclass(frozen=True)
