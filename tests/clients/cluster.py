@@ -13,8 +13,10 @@ The server's address is passed to the command in REDIS_URL. In the `migrating` s
 a file that gets a new line each time database 1 moves.
 """
 
+import itertools
 import json
 import os
+import random
 import re
 import signal
 import socket
@@ -26,6 +28,8 @@ import urllib.request
 from pathlib import Path
 
 DATABASE_1_SLOT = 16384
+
+_ports = itertools.count(random.randrange(20_000, 30_000))
 
 
 def wait_until(description, condition, timeout=60):
@@ -43,14 +47,26 @@ def wait_until(description, condition, timeout=60):
 
 def free_port():
     """Returns an unused port below the ephemeral range, so that outgoing connections cannot take it."""
-    while True:
-        port = 20000 + int.from_bytes(os.urandom(2), "big") % 12000
+    for port in _ports:
         with socket.socket() as probe:
             try:
                 probe.bind(("127.0.0.1", port))
                 return port
             except OSError:
                 pass
+
+
+def run(*command):
+    """Runs a command that must succeed, and returns its output."""
+    result = subprocess.run(list(map(str, command)), capture_output=True, text=True, timeout=120)
+    if result.returncode != 0:
+        raise RuntimeError(f"{' '.join(result.args)} failed: {result.stdout}{result.stderr}")
+    return result.stdout
+
+
+def redis_cli(port, *command):
+    """Returns the reply to a command as text, which is empty if the server is down."""
+    return subprocess.run(["redis-cli", "-p", str(port), *command], capture_output=True, text=True, timeout=30).stdout
 
 
 class Server:
@@ -98,13 +114,22 @@ class Cluster(Servers):
     """A catstore cluster. `entry` is a node that stays in it."""
 
     def start(self, replicas):
-        """Starts a group of servers."""
+        """Starts a group of servers, and returns them."""
         ports = [free_port() for _ in range(replicas)]
         peers = ",".join(map(str, ports))
         nodes = [self._launch("server", port, "--peers", peers, "--no-rebalance") for port in ports]
         for node in nodes:
             self._await_ready(node)
         self.entry = nodes[0]
+        return nodes
+
+    def await_leader(self, group):
+        is_leader = lambda server: "raft_role:leader" in redis_cli(server.port, "INFO", "replication")
+        return wait_until("there is a leader", lambda: next(filter(is_leader, group), None))
+
+    def restart(self, server):
+        server.start()
+        wait_until("the server has caught up", lambda: "PONG" in redis_cli(server.port, "PING"))
 
     def add(self, role, *options):
         node = self._launch(role, free_port(), *options)
@@ -126,11 +151,7 @@ class Cluster(Servers):
 
     def run(self, *arguments):
         """Runs a client command of the catstore binary, and returns its output."""
-        command = [os.environ["CATSTORE_BIN"], *map(str, arguments), "--master", str(self.entry.port)]
-        result = subprocess.run(command, capture_output=True, text=True, timeout=120)
-        if result.returncode != 0:
-            raise RuntimeError(f"catstore {arguments[0]} failed: {result.stderr}")
-        return result.stdout
+        return run(os.environ["CATSTORE_BIN"], *arguments, "--master", self.entry.port)
 
     def owner(self, slot):
         ranges = self.status()["slots"]

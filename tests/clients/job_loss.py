@@ -15,19 +15,13 @@ import sys
 import time
 from pathlib import Path
 
-from cluster import Cluster, Servers, free_port, wait_until
+from cluster import Cluster, Servers, free_port, redis_cli, wait_until
 
 JOBS = int(os.environ.get("JOBS", 20_000))
 WORKLOAD = Path(__file__).resolve().parents[2] / "target/clients/node/job_loss.js"
 # The time between a complete recovery and the next kill, and the timeout for one experiment, in seconds.
 KILL_INTERVAL = 3
 TIMEOUT = 900
-
-
-def redis_cli(server, *command):
-    """Returns the words of the reply, or an empty list if the server is down."""
-    arguments = ["redis-cli", "-p", str(server.port), *command]
-    return subprocess.run(arguments, capture_output=True, text=True, timeout=30).stdout.split()
 
 
 class Catstore(Cluster):
@@ -37,15 +31,11 @@ class Catstore(Cluster):
         super().start(replicas=3)
         return ["nodes", *(server.port for server in self.servers)]
 
-    def leader(self):
-        return next((server for server in self.servers if "raft_role:leader" in redis_cli(server, "INFO")), None)
-
     def fail_over(self):
-        leader = wait_until("there is a leader", self.leader)
+        leader = self.await_leader(self.servers)
         leader.kill()
-        wait_until("another replica is the leader", self.leader)
-        leader.start()
-        wait_until("the old leader has caught up", lambda: redis_cli(leader, "PING") == ["PONG"])
+        self.await_leader(self.servers)
+        self.restart(leader)
 
 
 class Redis(Servers):
@@ -80,11 +70,11 @@ class Redis(Servers):
         return self.spawn(port, ["redis-server", config, "--sentinel"])
 
     def _is_replicated(self):
-        return any("connected" in redis_cli(node, "ROLE") for node in self.nodes)
+        return any("connected" in redis_cli(node.port, "ROLE").split() for node in self.nodes)
 
     def _primary(self):
         """Returns the node that all Sentinels report as a healthy primary, if there is one."""
-        reports = [" ".join(redis_cli(sentinel, "INFO", "sentinel")) for sentinel in self.sentinels]
+        reports = [redis_cli(sentinel.port, "INFO", "sentinel") for sentinel in self.sentinels]
         for node in self.nodes:
             status = f"status=ok,address=127.0.0.1:{node.port},slaves=1,sentinels=3"
             if all(status in report for report in reports):
