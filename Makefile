@@ -25,6 +25,7 @@ export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 .PHONY: help setup demo test check deny fix build build-checked install uninstall dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \
     test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
+    test-load-balancer test-cluster-port \
     test-growth test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
@@ -52,6 +53,8 @@ help:
 	@echo '  make fuzz               Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=$(FUZZ_SECONDS)'
 	@echo '  make redis-tests        Run the supported parts of the Redis test suite'
 	@echo '  make clients            Test with Redis client libraries and applications'
+	@echo '  make test-load-balancer Run JuiceFS and standalone clients behind HAProxy while leaders are killed'
+	@echo '  make test-cluster-port  Run cluster clients through elections, growth and a drain'
 	@echo '  make test-dist          Run the archives in a minimal Debian root, and install the package (needs root)'
 	@echo '  make test-growth        Run job queues while a group is added and another is drained'
 	@echo '  make test-job-loss      Count the jobs that catstore and Redis lose while leaders are killed'
@@ -220,6 +223,12 @@ test-huge-collections: setup
 
 test-growth:
 	@scripts/test-clients growth
+
+test-load-balancer: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients load-balancer
+
+test-cluster-port: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients cluster-port
 
 test-job-loss: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients job-loss
