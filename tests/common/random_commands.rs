@@ -130,7 +130,7 @@ const SORTED_SET_COMMANDS: &[&str] = &[
 /// IDs are explicit, and trimming is exact. Consumer groups are created only on `$log` keys, which are never
 /// watched.
 const STREAM_COMMANDS: &[&str] = &[
-    "XADD $stream ?NOMKSTREAM ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
+    "XADD $stream ?NOMKSTREAM ?KEEPREF|DELREF|ACKED ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
     "XADD $log 1-*|2-*|2-* a $value",
     "XADD $log 1-*|2-*|2-* a b",
     "XADD random * a $value ; XRANGE random - 99999999999999 ; DEL random",
@@ -140,6 +140,9 @@ const STREAM_COMMANDS: &[&str] = &[
     "XLEN|XLEN|TYPE|DEL $stream",
     "XDEL $stream $id ?$id ?$id",
     "XTRIM $stream MAXLEN+$index|MINID+$id ?LIMIT+$index",
+    "XTRIM $log MAXLEN+$index|MINID+$id KEEPREF|DELREF|ACKED|ACKED|ACKED+ACKED",
+    "XDELEX $stream ?KEEPREF|DELREF|ACKED IDS 1+$id|3+$id+$id+$id|2+$id|0+$id ?DELREF|ACKED",
+    "XACKDEL $stream $group ?KEEPREF|DELREF|ACKED IDS 1+$id|3+$id+$id+$id ?DELREF|ACKED",
     "XSETID $log $id ?ENTRIESADDED+9000|ENTRIESADDED+-1 ?MAXDELETEDID+$id",
     "XREAD ?COUNT+$index STREAMS $stream+$id|$stream+$|$stream+$last|$stream+$stream+$id+$id|$stream+>|$stream",
     "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+0|ENTRIESREAD+-1|ENTRIESREAD+-2",
@@ -249,6 +252,7 @@ pub const LARGE_COMMANDS: &[&str] = &[
     "XDEL x ~$entry ; XRANGE x - +",
     "XREVRANGE x $entry - COUNT $count ; XLEN x",
     "XTRIM x MAXLEN+$count|MINID+$entry",
+    "XTRIM x MAXLEN+$count|MINID+$entry DELREF|ACKED ; XLEN x ; XPENDING x g",
     "XGROUP DELCONSUMER+x+g+a|DESTROY+x+g",
     "COPY l copy REPLACE ; RENAME copy l ; COPY z copy ; RENAME copy z ; COPY x copy ; RENAME copy x",
     "DEL l|z|h|s|x|lex|missing",

@@ -143,6 +143,7 @@ const WRITE_COMMANDS: &str = "\
     zdiffstore app/a 1 K,zincrby K 1 x,zinterstore K 1 app/a,zinterstore app/a 1 K,zmpop 2 app/a K min,\
     zpopmax K,zpopmin K,zrangestore K app/a 0 1,zrangestore app/a K 0 1,zrem K x,zremrangebylex K - +,\
     zremrangebyrank K 0 1,zremrangebyscore K 0 1,zunionstore K 1 app/a,zunionstore app/a 1 K,xack K g 1,\
+    xackdel K g ids 1 1,xdelex K ids 1 1,\
     xadd K * f x,xautoclaim K g c 0 0,xclaim K g c 0 1,xdel K 1,xgroup create K g 0,xgroup destroy K g,\
     xreadgroup group g c streams app/a K > >,xsetid K 1,xtrim K maxlen 1,geoadd K 0 0 a,georadius K 0 0 1 m,\
     georadiusbymember app/absent a 1 m store K,geosearchstore app/a K fromlonlat 0 0 byradius 1 m,pfadd K x,\

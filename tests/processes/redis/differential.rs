@@ -354,6 +354,25 @@ fn rare_cases_get_the_same_replies_as_from_redis() {
     assert!(differences.iter().all(Option::is_none), "{differences:#?}");
 }
 
+/// Among all random commands, an entry is rarely pending in one group and acknowledged in another.
+#[test]
+fn referenced_stream_entries_are_removed_as_in_redis() {
+    const ROUND: &str = "DEL x ; EVAL $append 1 x 40 v ; XGROUP CREATE x a 0 ; XGROUP CREATE x b 0|$ ; \
+        XREADGROUP GROUP a c COUNT 3|30|40 STREAMS x > ; XREADGROUP GROUP b c COUNT 9|40 STREAMS x > ; \
+        XACK x a ~$entry ; XACK x b ~$entry ; XDEL x $entry ; \
+        XACKDEL x a|b KEEPREF|DELREF|ACKED IDS 3 $id $entry $entry ; \
+        XDELEX x KEEPREF|DELREF|ACKED IDS 3 $id $entry $entry ; \
+        XTRIM x MAXLEN+0|MAXLEN+25|MAXLEN+35|MINID+$entry DELREF|ACKED|ACKED ; XINFO STREAM x FULL COUNT 0";
+    let Some(servers) = Servers::start() else { return };
+    let mut rng = Rng::from_env();
+    let mut client = servers.connect(servers.cluster.server.port, "2");
+    for _ in 0..100 {
+        let pipeline = generate(&mut rng, &[ROUND]);
+        let [ours, theirs] = client.send(&pipeline);
+        assert_eq!(first_difference(&pipeline, &ours, &theirs), None);
+    }
+}
+
 #[test]
 fn random_commands_cause_the_same_notifications_as_in_redis() {
     let Some(servers) = Servers::start() else { return };

@@ -1,6 +1,7 @@
 //! Adding, reading and removing entries.
 
 use super::id::{StreamId, parse_id, parse_id_part, parse_interval_end, parse_interval_start, ranks_of_ids};
+use super::references::{self, References};
 use super::{
     Deferred, Header, NO_SUCH_KEY, Stream, StreamCommand, decode, encode, fail, integer, parse_clamped,
     parse_non_negative, zero_is_unlimited,
@@ -41,6 +42,7 @@ pub struct Trim {
     pub threshold: Threshold,
     /// For approximate trimming, the maximum number of entries to remove. `None` trims exactly.
     pub limit: Option<u64>,
+    pub references: References,
 }
 
 /// The entries that trimming keeps.
@@ -70,6 +72,11 @@ pub(super) fn reply(txn: &Txn<'_>, id: StreamId, fields: &Blob) -> Result<Reply,
     txn.charge_reply(2 * size_of::<Reply>() as u64)?;
     let fields = decode_fields(fields)?.into_iter().map(|field| txn.bulk(field)).collect::<Result<_, _>>()?;
     Ok(Reply::Array(vec![id.reply(txn)?, Reply::Array(fields)]))
+}
+
+/// Returns the rank of an entry, if it exists.
+pub(super) fn rank_of(txn: &Txn<'_>, stream: &Stream<'_>, id: StreamId) -> Result<Option<u64>, Failure> {
+    Ok(stream.tree.search(txn, &id.key(ENTRIES))?.ok())
 }
 
 fn first_rank(stream: &Stream<'_>) -> u64 {
@@ -251,23 +258,52 @@ fn remove_oldest(txn: &Txn<'_>, stream: &mut Stream<'_>, trim: Trim) -> Result<u
         Threshold::MaxLength(length) => stream.len().saturating_sub(length),
     };
     let mut count = excess.min(limit);
-    if trim.limit.is_some() && excess < stream.len() {
-        let entry_size = (stream.tree.size()? / stream.tree.len().max(1)).max(1);
-        let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
-        let removed_before = stream.state.entries_added.saturating_sub(stream.len());
-        count = count.saturating_sub((removed_before % batch + count) % batch);
+    if count == 0 {
+        return Ok(0);
     }
-    remove(txn, stream, first..first + count).map(|()| count)
+    let length_before = stream.len();
+    match trim.references {
+        References::Keep => {
+            if trim.limit.is_some() && excess < stream.len() {
+                let entry_size = (stream.tree.size()? / stream.tree.len().max(1)).max(1);
+                let batch = (BATCH_BYTES / entry_size).clamp(1, BATCH_ENTRIES.min(limit));
+                let removed_before = stream.state.entries_added.saturating_sub(stream.len());
+                count = count.saturating_sub((removed_before % batch + count) % batch);
+            }
+            remove(txn, stream, first..first + count)?;
+        }
+        References::Delete => {
+            references::release(txn, stream, first..first + count)?;
+            let first = first_rank(stream);
+            remove(txn, stream, first..first + count)?;
+        }
+        References::Respect => {
+            // To reach a length, newer entries go in place of those that must stay.
+            let end = match trim.threshold {
+                Threshold::MinId(_) => first + excess,
+                Threshold::MaxLength(_) => stream.tree.len(),
+            };
+            for run in references::unreferenced(txn, stream, first..end, count)?.into_iter().rev() {
+                remove(txn, stream, run)?;
+            }
+        }
+    }
+    Ok(length_before - stream.len())
+}
+
+/// Removes the entry with `id`, and returns whether there was one.
+pub(super) fn delete_one(txn: &Txn<'_>, stream: &mut Stream<'_>, id: StreamId) -> Result<bool, Failure> {
+    let Some(rank) = rank_of(txn, stream, id)? else { return Ok(false) };
+    remove(txn, stream, rank..rank + 1)?;
+    stream.state.max_deleted = stream.state.max_deleted.max(id);
+    Ok(true)
 }
 
 pub(super) fn delete(txn: &mut Txn<'_>, key: &Key, ids: &Deferred<Vec<StreamId>>) -> Result<Reply, Failure> {
     let Some(mut stream) = Stream::open(txn, key)? else { return Ok(integer(0)) };
     let before = stream.len();
     for &id in ids.as_ref().map_err(CommandError::clone)? {
-        if let Ok(rank) = stream.tree.search(txn, &id.key(ENTRIES))? {
-            remove(txn, &mut stream, rank..rank + 1)?;
-            stream.state.max_deleted = stream.state.max_deleted.max(id);
-        }
+        delete_one(txn, &mut stream, id)?;
     }
     let removed = before - stream.len();
     if removed > 0 {
@@ -355,6 +391,7 @@ struct TrimOptions {
     threshold: Option<Threshold>,
     approximate: bool,
     limit: Option<u64>,
+    references: Option<References>,
     no_create: bool,
 }
 
@@ -392,7 +429,10 @@ impl TrimOptions {
                         Some(parse_non_negative(args, index, "ERR The LIMIT argument must be >= 0.")?);
                 }
                 "NOMKSTREAM" if is_add => options.no_create = true,
-                _ => break,
+                option => match (options.references, References::of_option(option)) {
+                    (None, Some(references)) => options.references = Some(references),
+                    _ => break,
+                },
             }
             index += 1;
         }
@@ -417,13 +457,15 @@ impl TrimOptions {
             }
             (threshold, limit) => {
                 let limit = self.approximate.then(|| zero_is_unlimited(limit.unwrap_or(DEFAULT_TRIM_LIMIT)));
-                Ok(threshold.map(|threshold| Trim { threshold, limit }))
+                let references = self.references.unwrap_or_default();
+                Ok(threshold.map(|threshold| Trim { threshold, limit, references }))
             }
         }
     }
 }
 
-/// `XADD key [NOMKSTREAM] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id field value [field value ...]`
+/// `XADD key [NOMKSTREAM] [KEEPREF | DELREF | ACKED] [MAXLEN | MINID [= | ~] threshold [LIMIT count]] * | id
+/// field value [field value ...]`
 pub(super) fn parse_add(args: &Args<'_>) -> ParseResult {
     let (options, index) = TrimOptions::parse(args, true)?;
     let id = match args.get(index) {
@@ -442,7 +484,7 @@ pub(super) fn parse_add(args: &Args<'_>) -> ParseResult {
     Ok(StreamCommand::Add { key: args.key(1)?, id, fields, create: !options.no_create, trim }.into())
 }
 
-/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count]`
+/// `XTRIM key MAXLEN | MINID [= | ~] threshold [LIMIT count] [KEEPREF | DELREF | ACKED]`
 pub(super) fn parse_trim(args: &Args<'_>) -> ParseResult {
     const NO_STRATEGY: CommandError =
         CommandError::new("ERR syntax error, XTRIM must be called with a trimming strategy");

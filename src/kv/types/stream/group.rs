@@ -336,6 +336,18 @@ impl Group {
         stream.tree.put(txn, &id.key(&self.pending_prefix(Some(owner))), Blob::default())
     }
 
+    /// Removes the pending entry with `id`, and returns whether there was one.
+    pub(super) fn acknowledge(
+        &self,
+        txn: &Txn<'_>,
+        stream: &mut Stream<'_>,
+        id: StreamId,
+    ) -> Result<bool, Failure> {
+        let Some(pending) = self.pending(txn, stream, id)? else { return Ok(false) };
+        self.release(txn, stream, &pending)?;
+        Ok(true)
+    }
+
     /// Removes a pending entry.
     pub(super) fn release(
         &self,

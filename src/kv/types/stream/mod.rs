@@ -19,6 +19,7 @@ mod id;
 mod info;
 mod load;
 mod pending;
+mod references;
 
 pub(super) use entries::read_piece;
 pub use entries::{NewId, Threshold, Trim};
@@ -28,6 +29,7 @@ pub use id::StreamId;
 pub use info::StreamInfo;
 pub(super) use load::load;
 pub use pending::{AutoClaim, Claim, DeliveryTime, PendingQuery};
+pub use references::{Deletion, References};
 
 use super::args::{Args, SYNTAX, excerpt, wrong_arity};
 use super::spec::{CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, spec};
@@ -54,6 +56,10 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     spec("xack", -4, "write fast", ONE_KEY.with("RW update"), |args| {
         Ok(StreamCommand::Acknowledge(args.key(1)?, args.blob(2), parse_ids(args, 3)).into())
     }),
+    spec("xackdel", -6, "write fast", ONE_KEY.with("RW update delete"), |args| {
+        Ok(StreamCommand::DeleteEach(args.key(1)?, references::parse_deletion(args, Some(args.blob(2))))
+            .into())
+    }),
     spec("xadd", -5, "write denyoom fast", ONE_KEY.with("RW update"), entries::parse_add),
     spec("xautoclaim", -6, "write fast", ONE_KEY.with("RW delete"), pending::parse_auto_claim),
     spec("xclaim", -6, "write fast", ONE_KEY.with("RW update"), |args| {
@@ -61,6 +67,9 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     }),
     spec("xdel", -3, "write fast", ONE_KEY.with("RW delete"), |args| {
         Ok(StreamCommand::Delete(args.key(1)?, parse_ids(args, 2)).into())
+    }),
+    spec("xdelex", -5, "write fast", ONE_KEY.with("RW delete"), |args| {
+        Ok(StreamCommand::DeleteEach(args.key(1)?, references::parse_deletion(args, None)).into())
     }),
     spec("xgroup", -2, "write", KeySpec::new(2, 2, 1), group::parse_group).with_help(group::XGROUP_HELP),
     spec("xinfo", -2, "readonly", KeySpec::new(2, 2, 1), info::parse_info).with_help(info::XINFO_HELP),
@@ -133,6 +142,8 @@ pub enum StreamCommand {
     AutoClaim(Key, Blob, Box<AutoClaim>),
     /// `XINFO`.
     Info(Key, Deferred<StreamInfo>),
+    /// `XDELEX` and `XACKDEL`. Replies for each ID with 1, 2 if a group still refers to it, or -1 if it was not found.
+    DeleteEach(Key, Deferred<Box<Deletion>>),
 }
 
 /// The arguments of `XREAD` and `XREADGROUP`.
@@ -196,6 +207,7 @@ impl StreamCommand {
             Self::Add { key, .. }
             | Self::Trim(key, _)
             | Self::Delete(key, _)
+            | Self::DeleteEach(key, _)
             | Self::Length(key)
             | Self::Range { key, .. }
             | Self::SetId { key, .. }
@@ -216,6 +228,7 @@ impl StreamCommand {
             Self::Add { .. }
             | Self::Trim(..)
             | Self::Delete(..)
+            | Self::DeleteEach(..)
             | Self::SetId { .. }
             | Self::Group(..)
             | Self::Acknowledge(..)
@@ -258,6 +271,7 @@ impl StreamCommand {
             }
             Self::Trim(key, trim) => entries::trim(txn, key, *trim),
             Self::Delete(key, ids) => entries::delete(txn, key, ids),
+            Self::DeleteEach(key, deletion) => references::delete(txn, key, deletion),
             Self::Length(key) => Ok(integer(Stream::open(txn, key)?.map_or(0, |stream| stream.len()))),
             Self::Range { key, ids, reverse, count } => match Stream::open(txn, key)? {
                 None => Ok(Reply::Array(Vec::new())),

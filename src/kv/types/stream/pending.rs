@@ -185,8 +185,7 @@ pub(super) fn acknowledge(
     let Some(group) = Group::open(txn, &stream, name)? else { return Ok(integer(0)) };
     let mut count = 0;
     for &id in ids.as_ref().map_err(CommandError::clone)? {
-        if let Some(pending) = group.pending(txn, &stream, id)? {
-            group.release(txn, &mut stream, &pending)?;
+        if group.acknowledge(txn, &mut stream, id)? {
             count += 1;
         }
     }
