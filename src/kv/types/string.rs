@@ -100,12 +100,8 @@ pub enum StringCommand {
     SetMany(Vec<(Key, Blob)>),
     /// `MSETNX` and `SETNX`. Stores nothing if any key exists. Replies 1 or 0.
     SetManyIfAbsent(Vec<(Key, Blob)>),
-    /// `DELEX key IFEQ value`. Replies 1 or 0.
-    DeleteIfEqual {
-        key: Key,
-        /// The value that the key must have.
-        value: Blob,
-    },
+    /// `DELEX` with a condition. Replies 1 or 0.
+    DeleteIf { key: Key, condition: ValueCondition },
     /// `INCR`, `DECR`, `INCRBY` and `DECRBY`. Replies with the new value as an integer.
     Increment {
         key: Key,
@@ -140,6 +136,19 @@ pub enum StringCommand {
     SetManyExpire { pairs: Vec<(Key, Blob)>, ttl: Ttl, condition: Condition },
 }
 
+/// `IFEQ` or `IFNE`. A missing key differs from every value.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ValueCondition {
+    pub value: Blob,
+    pub must_equal: bool,
+}
+
+impl ValueCondition {
+    fn holds(&self, txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<bool, Failure> {
+        Ok(txn.value_equals(entry, &self.value)? == self.must_equal)
+    }
+}
+
 /// Stores a value. Replies with [`Reply::Stored`] or [`Reply::ConditionFailed`], unless `get` is set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Set {
@@ -152,8 +161,8 @@ pub struct Set {
     pub ttl: Ttl,
     /// The required state of the key.
     pub condition: Condition,
-    /// The value that the key must have (`IFEQ`).
-    pub if_value: Option<Blob>,
+    /// The value that the key must have, or must not have.
+    pub if_value: Option<Box<ValueCondition>>,
     /// Whether to reply with the previous value, like [`StringCommand::Fetch`].
     pub get: bool,
 }
@@ -185,7 +194,7 @@ impl StringCommand {
             | Self::GetPart { key, .. }
             | Self::Length(key)
             | Self::Set(Set { key, .. })
-            | Self::DeleteIfEqual { key, .. }
+            | Self::DeleteIf { key, .. }
             | Self::Increment { key, .. }
             | Self::IncrementFloat { key, .. }
             | Self::Append { key, .. }
@@ -214,7 +223,7 @@ impl StringCommand {
             | Self::SetMany(_)
             | Self::SetManyIfAbsent(_)
             | Self::SetManyExpire { .. }
-            | Self::DeleteIfEqual { .. }
+            | Self::DeleteIf { .. }
             | Self::Increment { .. }
             | Self::IncrementFloat { .. }
             | Self::Append { .. }
@@ -270,7 +279,7 @@ impl StringCommand {
             Self::SetManyExpire { pairs, ttl, condition } => {
                 set_many(txn, pairs, *ttl, *condition).map(Reply::from_bool)
             }
-            Self::DeleteIfEqual { key, value } => delete_if_equal(txn, key, value).map(Reply::from_bool),
+            Self::DeleteIf { key, condition } => delete_if(txn, key, condition).map(Reply::from_bool),
             Self::Increment { key, by } => increment(txn, key, *by),
             Self::IncrementFloat { key, by } => increment_float(txn, key, by),
             Self::Append { key, value } => append(txn, key, value),
@@ -299,11 +308,14 @@ fn parse_increment_float(args: &Args<'_>) -> ParseResult {
     Ok(StringCommand::IncrementFloat { key: args.key(1)?, by: args.blob(2) }.into())
 }
 
-/// `DELEX key [IFEQ value]`
+/// `DELEX key [IFEQ value | IFNE value]`
 fn parse_delete_if(args: &Args<'_>) -> ParseResult {
     match (&args.option(2)[..], args.len()) {
         (_, 2) => Ok(KeyCommand::Delete(vec![args.key(1)?]).into()),
-        ("IFEQ", 4) => Ok(StringCommand::DeleteIfEqual { key: args.key(1)?, value: args.blob(3) }.into()),
+        (option @ ("IFEQ" | "IFNE"), 4) => {
+            let condition = ValueCondition { value: args.blob(3), must_equal: option == "IFEQ" };
+            Ok(StringCommand::DeleteIf { key: args.key(1)?, condition }.into())
+        }
         _ => Err(SYNTAX),
     }
 }
@@ -330,7 +342,8 @@ fn parse_set_range(args: &Args<'_>) -> ParseResult {
     Ok(StringCommand::SetRange { key: args.key(1)?, offset, value: args.blob(3) }.into())
 }
 
-/// `SET key value [NX | XX | IFEQ value] [GET] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value] [GET]
+/// [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
 fn parse_set(args: &Args<'_>) -> ParseResult {
     parse_set_options(args, 3, Set::new(args.key(1)?, args.blob(2))).map(Set::into)
 }
@@ -348,9 +361,13 @@ fn parse_set_options(args: &Args<'_>, mut index: usize, mut set: Set) -> Result<
         match (&option[..], TimeUnit::of_option(&option)) {
             ("NX", _) if allows(Condition::Absent) => set.condition = Condition::Absent,
             ("XX", _) if allows(Condition::Exists) => set.condition = Condition::Exists,
-            ("IFEQ", _) if allows(Condition::Any) && has_operand => {
+            ("IFEQ" | "IFNE", _) if set.condition == Condition::Any && has_operand => {
+                let must_equal = option == "IFEQ";
+                if set.if_value.as_ref().is_some_and(|earlier| earlier.must_equal != must_equal) {
+                    return Err(SYNTAX);
+                }
                 index += 1;
-                set.if_value = Some(args.blob(index));
+                set.if_value = Some(Box::new(ValueCondition { value: args.blob(index), must_equal }));
             }
             ("GET", _) => set.get = true,
             ("KEEPTTL", _) if expiry.is_none() => set.ttl = Ttl::Keep,
@@ -513,7 +530,7 @@ fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
     let entry = if reads_value { txn.lookup_string(&set.key)? } else { txn.lookup(&set.key)? };
     let previous = set.get.then(|| txn.value_reply(entry.clone())).transpose()?;
     let allowed = entry.satisfies(set.condition)
-        && set.if_value.as_ref().map_or(Ok(true), |value| txn.value_equals(&entry, value))?;
+        && set.if_value.as_ref().map_or(Ok(true), |condition| condition.holds(txn, &entry))?;
     if !allowed {
         return Ok(previous.unwrap_or(Reply::ConditionFailed { current: entry.version() }));
     }
@@ -555,9 +572,9 @@ fn set_many(
     Ok(true)
 }
 
-pub(super) fn delete_if_equal(txn: &mut Txn<'_>, key: &Key, value: &[u8]) -> Result<bool, Failure> {
+fn delete_if(txn: &mut Txn<'_>, key: &Key, condition: &ValueCondition) -> Result<bool, Failure> {
     let entry = txn.lookup_string(key)?;
-    Ok(txn.value_equals(&entry, value)? && txn.delete(&entry, Change::Delete)?)
+    Ok(condition.holds(txn, &entry)? && txn.delete(&entry, Change::Delete)?)
 }
 
 /// Reads a value that should be a number. A missing key is treated as 0. If the value is longer than `max_len`,
