@@ -57,6 +57,9 @@ const HASH_COMMANDS: &[&str] = &[
     "HTTL|HPTTL|HEXPIRETIME|HPEXPIRETIME|HPERSIST|HGETDEL $hash FIELDS 1+$member|3+$member+a+b|2+$member",
     "HGETEX $hash ?EX+$ttl|PX+$ttl|EXAT+$time|PERSIST FIELDS 1+$member|2+$member+$member",
     "HSETEX $hash ?FNX|FXX ?EX+$ttl|EXAT+4000000000|EXAT+x|KEEPTTL FIELDS 1+$member+$value|2+$member+$value+$member+$value",
+    "HEXPIREAT $hash $time ?NX|GT FIELDS 1+$member|2+$member+NX NX|XX|GT|LT|x",
+    "HGETEX $hash ?PERSIST FIELDS 1+$member|2+$member+EX EXAT+$time|PERSIST|EX",
+    "HSETEX $hash ?FNX|KEEPTTL FIELDS 1 $member $value EXAT+$time|KEEPTTL|FXX ?FNX",
     // Nobody watches this key. In Redis, a hash that is created and deleted at once aborts a transaction.
     "HSETEX h0 ?FNX|FXX EXAT+$time|PXAT+1 FIELDS 1+$member+$value|2+$member+$value+$member+$value",
     "COPY|RENAME|RENAMENX $hash $hash",

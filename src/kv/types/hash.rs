@@ -13,6 +13,7 @@ use crate::kv::txn::collection::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
+use std::ops::Range;
 
 type Hash<'k> = Dictionary<'k, false>;
 
@@ -24,7 +25,6 @@ const NOT_A_FLOAT: CommandError = CommandError::new("ERR hash value is not a flo
 
 /// The latest time at which a field can expire, in Unix milliseconds. This is the limit of Redis.
 const MAX_EXPIRY_MS: i64 = (1 << 46) - 1;
-const NOT_POSITIVE: &str = "ERR Number of fields must be a positive integer";
 const READ: &str = "readonly fast";
 const WRITE: &str = "write denyoom fast";
 
@@ -47,7 +47,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     }),
     spec("hgetall", 2, "readonly", ONE_KEY, |args| Ok(HashCommand::GetAll(args.key(1)?).into())),
     spec("hgetdel", -5, "write fast", ONE_KEY.with("RW access delete"), |args| {
-        Ok(HashCommand::GetDelete { fields: parse_fields(args, 2, NOT_POSITIVE)?, key: args.key(1)? }.into())
+        Ok(HashCommand::GetDelete { fields: parse_fields(args)?, key: args.key(1)? }.into())
     }),
     spec("hgetex", -5, "write fast", ONE_KEY, parse_get_expire),
     spec("hincrby", 4, WRITE, ONE_KEY, |args| {
@@ -61,7 +61,7 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
     }),
     spec("hmset", -4, WRITE, ONE_KEY.with("RW update"), |args| parse_set(args, true)),
     spec("hpersist", -5, "write fast", ONE_KEY.with("RW update"), |args| {
-        Ok(HashCommand::Persist { fields: parse_fields(args, 2, NOT_POSITIVE)?, key: args.key(1)? }.into())
+        Ok(HashCommand::Persist { fields: parse_fields(args)?, key: args.key(1)? }.into())
     }),
     spec("hpexpire", -6, "write fast", ONE_KEY.with("RW update"), |args| {
         parse_expire(args, TimeUnit::Milliseconds)
@@ -334,21 +334,90 @@ fn parse_random(args: &Args<'_>) -> ParseResult {
     Ok(HashCommand::Random { key: args.key(1)?, count, with_values: with_values == Some(true) }.into())
 }
 
-/// Parses `FIELDS count field [field ...]`, which starts at `index` and ends the command.
-fn parse_fields(
+/// The form of a command's list of fields, and the words in which Redis rejects it.
+struct FieldList {
+    /// The number of arguments for each field.
+    width: usize,
+    invalid_count: &'static str,
+    wrong_length: &'static str,
+    /// Returns the error for an unknown argument before the list.
+    unexpected: fn(&[u8]) -> CommandError,
+}
+
+impl FieldList {
+    const NAMES: FieldList = FieldList {
+        width: 1,
+        invalid_count: "ERR Number of fields must be a positive integer",
+        wrong_length: "ERR The `numfields` parameter must match the number of arguments",
+        unexpected: |_| {
+            CommandError::new("ERR Mandatory argument FIELDS is missing or not at the right position")
+        },
+    };
+    const NAMES_TO_EXPIRE: FieldList =
+        FieldList { invalid_count: "ERR Parameter `numFields` should be greater than 0", ..FieldList::NAMES };
+    const PAIRS: FieldList = FieldList {
+        width: 2,
+        invalid_count: "ERR invalid number of fields",
+        wrong_length: "ERR wrong number of arguments for 'hsetex' command",
+        unexpected: |argument| format!("ERR unknown argument: {}", excerpt(argument)).into(),
+    };
+
+    /// Parses the arguments from `index` on: `FIELDS count field ...`, with options before or after it. Returns the
+    /// indexes of the list. `parse_option` takes an index, and returns the length of the option there, if it knows it.
+    fn parse(
+        &self,
+        args: &Args<'_>,
+        mut index: usize,
+        mut parse_option: impl FnMut(usize) -> Result<Option<usize>, CommandError>,
+    ) -> Result<Range<usize>, CommandError> {
+        let wrong_length = || CommandError::new(self.wrong_length);
+        while args.option(index) != "FIELDS" {
+            index += parse_option(index)?.ok_or_else(|| (self.unexpected)(args.get(index)))?;
+        }
+        let count = args.at_least(index + 1, 1, self.invalid_count)? as usize;
+        let start = index + 2;
+        if count > args.rest(start).len() / self.width {
+            return Err(wrong_length());
+        }
+        let end = start + count * self.width;
+        index = end;
+        while index < args.len() {
+            index += parse_option(index)?.ok_or_else(wrong_length)?;
+        }
+        Ok(start..end)
+    }
+}
+
+/// Parses the fields of a command that has no options.
+fn parse_fields(args: &Args<'_>) -> Result<Vec<Blob>, CommandError> {
+    let list = FieldList::NAMES.parse(args, 2, |_| Ok(None))?;
+    Ok(args.blobs(list.start))
+}
+
+/// Stores the option at `index` in `ttl` and returns its length, if it is a time or the `flag` that stands for `flag_ttl`.
+fn parse_ttl_option(
     args: &Args<'_>,
     index: usize,
-    invalid_count: &'static str,
-) -> Result<Vec<Blob>, CommandError> {
-    if args.option(index) != "FIELDS" {
-        return Err(CommandError::new(
-            "ERR Mandatory argument FIELDS is missing or not at the right position",
-        ));
+    (flag, flag_ttl): (&str, Ttl),
+    ttl: &mut Option<Ttl>,
+) -> Result<Option<usize>, CommandError> {
+    let option = args.option(index);
+    let unit = TimeUnit::of_option(&option);
+    if unit.is_none() && option != flag {
+        return Ok(None);
     }
-    if args.at_least(index + 1, 1, invalid_count)? != args.rest(index + 2).len() as u64 {
-        return Err(CommandError::new("ERR The `numfields` parameter must match the number of arguments"));
+    if ttl.is_some() {
+        return Err(format!("ERR Only one of EX, PX, EXAT, PXAT or {flag} arguments can be specified").into());
     }
-    Ok(args.blobs(index + 2))
+    let Some(unit) = unit else {
+        *ttl = Some(flag_ttl);
+        return Ok(Some(1));
+    };
+    if index + 1 == args.len() {
+        return Err(CommandError::new("ERR missing expire time"));
+    }
+    *ttl = Some(Ttl::Until(parse_field_expiry(args, index + 1, unit)?));
+    Ok(Some(2))
 }
 
 fn parse_field_expiry(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<Expiry, CommandError> {
@@ -365,16 +434,26 @@ fn parse_field_expiry(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<E
 
 /// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field [field ...]` and its variants.
 fn parse_expire(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
+    const FLAGS: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let expiry = parse_field_expiry(args, 2, unit)?;
-    let [nx, xx, gt, lt] = ["NX", "XX", "GT", "LT"].map(|flag| args.option(3) == flag);
-    let index = if nx || xx || gt || lt { 4 } else { 3 };
-    let fields = parse_fields(args, index, "ERR Parameter `numFields` should be greater than 0")?;
+    let mut chosen = None;
+    let list = FieldList::NAMES_TO_EXPIRE.parse(args, 3, |index| {
+        let option = args.option(index);
+        let Some(flag) = FLAGS.into_iter().find(|flag| *flag == option) else { return Ok(None) };
+        if chosen.is_some_and(|earlier| earlier != flag) {
+            return Err(CommandError::new("ERR Multiple condition flags specified"));
+        }
+        chosen = Some(flag);
+        Ok(Some(1))
+    })?;
+    let [nx, xx, gt, lt] = FLAGS.map(|flag| chosen == Some(flag));
+    let fields = list.map(|index| args.blob(index)).collect();
     Ok(HashCommand::Expire { key: args.key(1)?, fields, expiry, flags: ExpireFlags { nx, xx, gt, lt } }
         .into())
 }
 
 fn parse_ttl(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
-    let fields = parse_fields(args, 2, NOT_POSITIVE)?;
+    let fields = parse_fields(args)?;
     let key = args.key(1)?;
     Ok(HashCommand::Ttl { key, fields, absolute: unit.is_absolute(), milliseconds: unit.is_milliseconds() }
         .into())
@@ -382,53 +461,31 @@ fn parse_ttl(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
 
 /// `HGETEX key [EX seconds | PX milliseconds | EXAT time | PXAT time | PERSIST] FIELDS count field [field ...]`
 fn parse_get_expire(args: &Args<'_>) -> ParseResult {
-    let option = args.option(2);
-    let (ttl, index) = match TimeUnit::of_option(&option) {
-        Some(unit) => (Ttl::Until(parse_field_expiry(args, 3, unit)?), 4),
-        None if option == "PERSIST" => (Ttl::Never, 3),
-        None => (Ttl::Keep, 2),
-    };
-    Ok(HashCommand::GetExpire { fields: parse_fields(args, index, NOT_POSITIVE)?, key: args.key(1)?, ttl }
-        .into())
+    let mut ttl = None;
+    let list = FieldList::NAMES
+        .parse(args, 2, |index| parse_ttl_option(args, index, ("PERSIST", Ttl::Never), &mut ttl))?;
+    let fields = list.map(|index| args.blob(index)).collect();
+    Ok(HashCommand::GetExpire { key: args.key(1)?, fields, ttl: ttl.unwrap_or(Ttl::Keep) }.into())
 }
 
 /// `HSETEX key [FNX | FXX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL] FIELDS count field value ...`
 fn parse_set_expire(args: &Args<'_>) -> ParseResult {
-    const TWO_TTLS: &str = "ERR Only one of EX, PX, EXAT, PXAT or KEEPTTL arguments can be specified";
-    let mut ttl = Ttl::Never;
+    let mut ttl = None;
     let mut condition = Condition::Any;
-    let mut index = 2;
-    loop {
-        if index >= args.len() {
-            return Err(wrong_arity("hsetex"));
+    let list = FieldList::PAIRS.parse(args, 2, |index| {
+        let chosen = match &args.option(index)[..] {
+            "FNX" => Condition::Absent,
+            "FXX" => Condition::Exists,
+            _ => return parse_ttl_option(args, index, ("KEEPTTL", Ttl::Keep), &mut ttl),
+        };
+        if condition != Condition::Any {
+            return Err(CommandError::new("ERR Only one of FXX or FNX arguments can be specified"));
         }
-        let option = args.option(index);
-        match (&option[..], TimeUnit::of_option(&option)) {
-            ("FIELDS", _) => break,
-            ("FNX" | "FXX", _) if condition != Condition::Any => {
-                return Err(CommandError::new("ERR Only one of FXX or FNX arguments can be specified"));
-            }
-            ("FNX", _) => condition = Condition::Absent,
-            ("FXX", _) => condition = Condition::Exists,
-            ("KEEPTTL", _) | (_, Some(_)) if ttl != Ttl::Never => return Err(CommandError::new(TWO_TTLS)),
-            ("KEEPTTL", _) => ttl = Ttl::Keep,
-            (_, Some(_)) if index + 1 == args.len() => {
-                return Err(CommandError::new("ERR missing expire time"));
-            }
-            (_, Some(unit)) => {
-                index += 1;
-                ttl = Ttl::Until(parse_field_expiry(args, index, unit)?);
-            }
-            (_, None) => return Err(format!("ERR unknown argument: {}", excerpt(args.get(index))).into()),
-        }
-        index += 1;
-    }
-    let count = args.rest(index + 2).len() as u64;
-    if count < 2 || 2 * args.at_least(index + 1, 1, "ERR invalid number of fields")? != count {
-        return Err(wrong_arity("hsetex"));
-    }
-    let pairs =
-        (index + 2..args.len()).step_by(2).map(|index| (args.blob(index), args.blob(index + 1))).collect();
+        condition = chosen;
+        Ok(Some(1))
+    })?;
+    let pairs = list.step_by(2).map(|index| (args.blob(index), args.blob(index + 1))).collect();
+    let ttl = ttl.unwrap_or(Ttl::Never);
     Ok(HashCommand::SetExpire { key: args.key(1)?, pairs, ttl, condition }.into())
 }
 
