@@ -298,7 +298,7 @@ fn expensive_arguments_are_rejected() {
 
 #[test]
 fn a_ttl_does_not_grow_between_reads() {
-    let cluster = catstore_harness::Cluster::start();
+    let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
     redis.query("SET lock held EX 1000").unwrap();
     let mut read = |_| {
@@ -319,5 +319,17 @@ fn listings_hide_a_key_as_soon_as_it_has_expired() {
         client.query("SET lease 1 PX 1").unwrap();
         catstore_harness::sleep_ms(5);
         assert!(!client.query(command).unwrap().text().contains("lease"), "{command}");
+    }
+}
+
+#[test]
+fn a_set_is_scanned_in_one_page_if_redis_would_store_it_as_a_listpack() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    for (count, length, expected) in [(9, 2, 9), (128, 64, 128), (129, 64, 5), (128, 65, 5)] {
+        let members: Vec<String> = (0..count).map(|number| format!("{number:x<length$}")).collect();
+        redis.pipeline(&["DEL s", &format!("SADD s {}", members.join(" "))]);
+        let page = redis.query("SSCAN s 0 COUNT 5").unwrap().text();
+        assert_eq!(page.split(' ').count() - 1, expected, "{count} members of {length} bytes");
     }
 }

@@ -10,7 +10,7 @@
 //! A field of a hash that is past its [deadline](super::deadlines) stays until the cleanup removes it, but is hidden.
 
 use super::deadlines::Deadlines;
-use super::hashed::{self, ScanOptions, pick};
+use super::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, pick};
 use super::members::Row;
 use super::{Collection, HeaderState};
 use crate::encoding::codec::Blob;
@@ -216,11 +216,23 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     /// Returns all fields if Redis would store them as a listpack or an intset.
     fn as_compact(&self, txn: &Txn<'_>) -> Result<Option<Vec<Field>>, Failure> {
-        if IS_SET {
-            return self.as_intset(txn);
-        }
         let is_short = |field: &Field| field.size().max(field.name.len() as u64) <= MAX_LISTPACK_VALUE;
-        Ok(self.in_order(txn)?.filter(|fields| fields.iter().all(is_short)))
+        if !IS_SET {
+            return Ok(self.in_order(txn)?.filter(|fields| fields.iter().all(is_short)));
+        }
+        let intset = self.as_intset(txn)?;
+        if intset.is_some() || self.len() > SMALL_COLLECTION_LEN {
+            return Ok(intset);
+        }
+        let mut members = Vec::new();
+        self.for_each(txn, |member| {
+            if !is_short(&member) {
+                return Ok(ControlFlow::Break(()));
+            }
+            members.push(member);
+            Ok(ControlFlow::Continue(()))
+        })?;
+        Ok((members.len() as u64 == self.len()).then_some(members))
     }
 
     /// Returns the members if this is a set that Redis would store as an intset.

@@ -13,7 +13,7 @@ use std::ops::ControlFlow;
 
 const POSITION_LEN: usize = 6;
 const MAX_POSITION: u64 = (1 << (8 * POSITION_LEN)) - 1;
-/// The maximum number of members in a sorted set that is packed, or scanned in one page.
+/// The maximum number of members in a packed sorted set, and in a set or sorted set that is scanned in one page.
 pub const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
