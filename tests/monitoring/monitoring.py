@@ -129,7 +129,7 @@ def check_exporter(exporter, port):
         return {name: float(value) for name, value in re.findall(r"^redis_(.+) (\S+)$", text, re.MULTILINE)}
 
     wait_until("the exporter reaches the server", lambda: scrape()["up"])
-    with Redis(port) as client, Redis(port) as blocked:
+    with Redis(port) as client, Redis(port) as blocked, Redis(port) as subscriber:
         assert_equal(client.call("CLIENT SETNAME shop"), "+OK")
         assert_equal(client.call("CONFIG RESETSTAT"), "+OK")
         started = time.monotonic()
@@ -145,9 +145,14 @@ def check_exporter(exporter, port):
         assert_equal(client.call('EVAL "local n = 0 for i = 1, 2e7 do n = n + 1 end return n" 0'), ":20000000")
         script_elapsed = time.monotonic() - started
         blocked.send("BLPOP jobs 0")
+        subscriber.send("SUBSCRIBE news weather")
+        subscriber.send("PSUBSCRIBE sport*")
+        expired = scrape()["expired_keys_total"]
+        assert_equal(client.call("PSETEX brief 1 value"), "+OK")
 
-        # The exporter is the third client, once the server has noticed the end of its previous connection.
-        gauges = {"connected_clients": 3, "blocked_clients": 1, 'db_keys{db="db0"}': 40}
+        # The exporter is the fourth client, once the server has noticed the end of its previous connection.
+        gauges = {"connected_clients": 4, "blocked_clients": 1, 'db_keys{db="db0"}': 40}
+        gauges |= {"pubsub_channels": 2, "pubsub_patterns": 1, "expired_keys_total": expired + 1}
         metrics = wait_until(f"it reports {gauges}", lambda: gauges.items() <= (found := scrape()).items() and found)
 
     counts = {
@@ -159,6 +164,8 @@ def check_exporter(exporter, port):
         'commands_rejected_calls_total{cmd="get"}': 1,
         'errors_total{err="WRONGTYPE"}': 3,
         'errors_total{err="ERR"}': 1,
+        "evicted_keys_total": 0,
+        "rejected_connections_total": 0,
         "keyspace_hits_total": 40,
         "keyspace_misses_total": 25,
         'latency_percentiles_usec_count{cmd="set"}': 40,

@@ -34,6 +34,8 @@ pub struct Counters {
     pub unreferenced_bytes: u64,
     /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it skips downtime.
     pub session_clock: u64,
+    /// The number of keys that the group has ever removed or replaced because their TTL had passed.
+    pub expired: u64,
     /// See [`GroupTime::wall_offset`].
     pub wall_offset: i64,
 }
@@ -84,7 +86,7 @@ impl Counters {
         self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
     }
 
-    fn unsigned_fields(&mut self) -> [&mut u64; 11] {
+    fn unsigned_fields(&mut self) -> [&mut u64; 12] {
         let Counters {
             index,
             term,
@@ -97,6 +99,7 @@ impl Counters {
             unreferenced,
             unreferenced_bytes,
             session_clock,
+            expired,
             wall_offset: _,
         } = self;
         [
@@ -111,6 +114,7 @@ impl Counters {
             unreferenced,
             unreferenced_bytes,
             session_clock,
+            expired,
         ]
     }
 }
@@ -128,6 +132,10 @@ pub struct KeyCount {
     pub uploading: i64,
     /// The keys that have been evicted. It is set only in replies, because the control state keeps it.
     pub evicted: i64,
+    /// The hashes with a field that has a TTL.
+    pub with_field_ttls: i64,
+    /// See [`Counters::expired`]. It is set only in replies, where database 0 has the number for all databases.
+    pub expired: i64,
 }
 
 impl KeyCount {
@@ -152,6 +160,8 @@ impl Sub for KeyCount {
             bytes: self.bytes - other.bytes,
             uploading: self.uploading - other.uploading,
             evicted: self.evicted - other.evicted,
+            with_field_ttls: self.with_field_ttls - other.with_field_ttls,
+            expired: self.expired - other.expired,
         }
     }
 }
@@ -163,6 +173,8 @@ impl AddAssign for KeyCount {
         self.bytes += other.bytes;
         self.uploading += other.uploading;
         self.evicted += other.evicted;
+        self.with_field_ttls += other.with_field_ttls;
+        self.expired += other.expired;
     }
 }
 

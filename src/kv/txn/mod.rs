@@ -661,7 +661,7 @@ impl<'a> Txn<'a> {
 
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub fn clear(&mut self) {
-        let Counters { index, term, version, clock, sessions, session_clock, wall_offset, .. } =
+        let Counters { index, term, version, clock, sessions, session_clock, expired, wall_offset, .. } =
             *self.counters();
         *self.counters_mut() = Counters {
             index,
@@ -670,6 +670,7 @@ impl<'a> Txn<'a> {
             clock,
             sessions,
             session_clock,
+            expired,
             wall_offset,
             ..Counters::default()
         };

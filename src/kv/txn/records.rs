@@ -500,7 +500,7 @@ impl Txn<'_> {
         self.next_version();
         self.release_parts(key, stored)?;
         if change == Change::Expired {
-            self.notify_expiry(key, &stored.meta)?;
+            self.record_expiry(key, &stored.meta)?;
         } else if change == Change::Delete {
             self.notify(NotifyFlags::GENERIC, "del", key)?;
         } else if change == Change::Evicted {
@@ -509,8 +509,9 @@ impl Txn<'_> {
         self.remove_record(key, &stored.meta, Some(change))
     }
 
-    fn notify_expiry(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
+    fn record_expiry(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
         if meta.ends_at() == meta.expires {
+            self.counters_mut().expired += 1;
             return self.notify(NotifyFlags::EXPIRED, "expired", key);
         }
         self.notify(NotifyFlags::HASH, "hexpired", key)?;
@@ -560,7 +561,7 @@ impl Txn<'_> {
         if entry.expired
             && let Some(old) = entry.stored_meta()
         {
-            self.notify_expiry(entry.key, old)?;
+            self.record_expiry(entry.key, old)?;
         }
         if !entry.exists() {
             self.notify(NotifyFlags::NEW, "new", entry.key)?;
@@ -629,10 +630,12 @@ impl Txn<'_> {
     ) -> Result<(), Failure> {
         let expires = |meta: Option<&Meta>| meta?.expires;
         let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
+        let has_field_ttls = |meta: Option<&Meta>| meta.is_some_and(|meta| meta.field_expiry.is_some());
         let delta = KeyCount {
             keys: i64::from(new.is_some()) - i64::from(old.is_some()),
             expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
             bytes: bytes(new) as i64 - bytes(old) as i64,
+            with_field_ttls: i64::from(has_field_ttls(new)) - i64::from(has_field_ttls(old)),
             ..KeyCount::default()
         };
         let was_due = old.and_then(Meta::due_at);

@@ -42,5 +42,8 @@ pub(crate) fn limit_info(policy: &DatabasePolicy) -> String {
 /// Returns the field of the `Keyspace` section for one database.
 pub(crate) fn keyspace_info((database, count): (u8, KeyCount)) -> String {
     // redis_exporter ignores a line without `avg_ttl`. As in Redis, 0 means that there is no estimate.
-    format!("db{database}:keys={},expires={},avg_ttl=0 ", count.keys, count.expiring)
+    format!(
+        "db{database}:keys={},expires={},avg_ttl=0,subexpiry={} ",
+        count.keys, count.expiring, count.with_field_ttls
+    )
 }

@@ -38,6 +38,8 @@ pub struct Metrics {
     pub http_in_flight: AtomicU64,
     /// Redis connections accepted since the node started.
     pub redis_connections_total: AtomicU64,
+    /// Redis connections closed since the node started, because no client permit was free.
+    pub redis_connections_rejected: AtomicU64,
     /// Open Redis connections.
     pub redis_connections: AtomicU64,
     /// Bytes received from Redis clients, and sent to them, since the node started.

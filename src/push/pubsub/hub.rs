@@ -282,6 +282,27 @@ impl Hub {
         names.iter().map(count).collect()
     }
 
+    /// Implements [`Push::count_local_topics`].
+    pub(super) fn count_topics(&self, viewer: &Caller) -> [usize; 3] {
+        let topics = self.topics.read();
+        let visible =
+            topics.iter().filter(|(database, _)| viewer.has_all_keys() || **database == viewer.database_id());
+        Topic::ALL.map(|topic| visible.clone().map(|(_, topics)| topics[topic as usize].len()).sum())
+    }
+
+    /// Implements [`Push::count_local_subscribers`].
+    pub(super) fn count_clients(&self, viewer: &Caller) -> usize {
+        let count = |mailboxes: &BTreeMap<SubscriberId, Arc<Mailbox>>| {
+            if viewer.has_all_keys() {
+                mailboxes.len()
+            } else {
+                mailboxes.range(Recipients::of_tenant(viewer.tenant()).ids).count()
+            }
+        };
+        let monitors = count(&self.monitors.read());
+        count(&self.mailboxes.lock()).saturating_sub(monitors)
+    }
+
     /// Returns the selected names. This is too slow for a network thread.
     pub(super) fn list(
         &self,

@@ -264,6 +264,17 @@ impl Push {
         self.pubsub.links.lock().values().any(|link| link.is_delivering())
     }
 
+    /// Returns how many channels, patterns and shard channels have a subscriber on this node. A viewer that is limited to
+    /// some databases gets those that it can use. Its prefix is ignored.
+    pub fn count_local_topics(&self, viewer: &Caller) -> [usize; 3] {
+        self.pubsub.hub.count_topics(viewer)
+    }
+
+    /// Returns how many clients of this node have subscriptions. A viewer that is limited to some keys gets its tenant's.
+    pub fn count_local_subscribers(&self, viewer: &Caller) -> usize {
+        self.pubsub.hub.count_clients(viewer)
+    }
+
     /// Returns whether a client of this node has sent `MONITOR`.
     pub fn has_monitors(&self) -> bool {
         self.pubsub.hub.has_monitors.load(Ordering::SeqCst)

@@ -62,7 +62,7 @@ fn scan(redis: &mut Redis, cursor: &str, options: &str) -> (String, usize) {
 #[track_caller]
 fn assert_counts(nodes: &[&Node], expected: &[(u8, i64, i64)]) {
     let line = |(database, keys, expires): &(u8, i64, i64)| {
-        format!("db{database}:keys={keys},expires={expires},avg_ttl=0\r\n")
+        format!("db{database}:keys={keys},expires={expires},avg_ttl=0,subexpiry=0\r\n")
     };
     let lines: String = expected.iter().filter(|(_, keys, _)| *keys > 0).map(line).collect();
     for node in nodes {

@@ -27,6 +27,27 @@ fn statistics_count_what_was_sent() {
 }
 
 #[test]
+fn info_counts_expiry_and_subscriptions() {
+    let cluster = Cluster::start();
+    let [mut redis, mut subscriber] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
+    subscriber.pipeline(&["SUBSCRIBE a", "SUBSCRIBE b", "PSUBSCRIBE *"]);
+    redis.pipeline(&["SET swept 1 PX 1", "SET replaced 1 PX 1"]);
+    redis.pipeline(&["HSETEX h EX 1000 FIELDS 1 a 1", "COPY h plain", "HPERSIST plain FIELDS 1 a"]);
+    wait_until("the key is replaced", || {
+        (redis.query("SET replaced 2 NX").unwrap() == Value::ok()).then_some(())
+    });
+    wait_until("the other is removed", || {
+        (redis.query("DBSIZE").unwrap() == Value::Integer(3)).then_some(())
+    });
+    let info = redis.query("INFO").unwrap().text();
+    for field in
+        ["expired_keys:2", "subexpiry=1", "pubsub_clients:1", "pubsub_channels:2", "pubsub_patterns:1"]
+    {
+        assert!(info.lines().any(|line| line.ends_with(field)), "{field}: {info}");
+    }
+}
+
+#[test]
 fn a_killed_waiter_takes_no_element() {
     let cluster = Cluster::start();
     for node in [&cluster.server, cluster.gateway()].repeat(20) {

@@ -269,7 +269,8 @@ async fn fetch_counts(session: &Session) -> InfoCounts {
 /// The fields of an `INFO` section, separated by spaces; `None` if the section is unavailable.
 async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCounts>) -> Option<String> {
     let counts = || counts.get_or_init(|| fetch_counts(session));
-    let has_own_database = session.caller().is_ok_and(|caller| caller.own_database().is_some());
+    let caller = session.caller().ok()?;
+    let has_own_database = caller.own_database().is_some();
     let node = &session.node;
     let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     Some(match title {
@@ -286,16 +287,18 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             node.started_at.elapsed().as_secs() / 86_400,
         ),
         "Clients" if has_own_database => format!(
-            "connected_clients:{} maxclients:{} blocked_clients:{}",
+            "connected_clients:{} maxclients:{} blocked_clients:{} pubsub_clients:{}",
             session.connection.connections_of(session.tenant()),
             session.connection.client_permits(),
-            blocked::count_of(session.tenant())
+            blocked::count_of(session.tenant()),
+            node.push.count_local_subscribers(caller)
         ),
         "Clients" => format!(
-            "connected_clients:{} maxclients:{} blocked_clients:{}",
+            "connected_clients:{} maxclients:{} blocked_clients:{} pubsub_clients:{}",
             load(&node.metrics.redis_connections),
             session.connection.client_permits(),
-            blocked::count() as u64 + load(&pause::WAITING)
+            blocked::count() as u64 + load(&pause::WAITING),
+            node.push.count_local_subscribers(caller)
         ),
         "Memory" => {
             // Tools compare `used_memory` with `maxmemory`, so both must describe the same thing.
@@ -318,13 +321,24 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             format!("loading:{} aof_enabled:1 aof_rewrite_in_progress:0", u8::from(is_loading))
         }
         "Stats" => {
-            let evicted = counts().await.all.as_ref().map(|counts| counts.total().evicted);
-            format!(
-                "total_connections_received:{} {} {}",
-                load(&node.metrics.redis_connections_total),
-                statistics::totals(session).unwrap_or_default(),
-                evicted.map(|keys| format!("evicted_keys:{keys}")).unwrap_or_default(),
-            )
+            let mut fields = vec![
+                format!("total_connections_received:{}", load(&node.metrics.redis_connections_total)),
+                format!("rejected_connections:{}", load(&node.metrics.redis_connections_rejected)),
+            ];
+            fields.extend(statistics::totals(session));
+            if let Some(total) = counts().await.all.as_ref().map(DatabaseCounts::total) {
+                if caller.has_all_keys() {
+                    fields.push(format!("expired_keys:{}", total.expired));
+                }
+                fields.push(format!("evicted_keys:{}", total.evicted));
+            }
+            if !caller.is_restricted() {
+                let [channels, patterns, sharded] = node.push.count_local_topics(caller);
+                fields.push(format!(
+                    "pubsub_channels:{channels} pubsub_patterns:{patterns} pubsubshard_channels:{sharded}"
+                ));
+            }
+            fields.join(" ")
         }
         "Replication" => replication_info(session),
         "CPU" => {

@@ -284,6 +284,7 @@ impl Client {
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
             if session.connection.admit_client(caller.tenant()).is_err() {
+                session.node.metrics.redis_connections_rejected.fetch_add(1, Ordering::Relaxed);
                 self.fail(&NO_PERMIT);
                 return true;
             }
