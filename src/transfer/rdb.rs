@@ -9,14 +9,16 @@ use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::export::ExportedFragment;
 use crate::kv::dump::{Fragment, KeyInfo};
-use crate::kv::rdb::{self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record};
+use crate::kv::rdb::{
+    self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record, Spool,
+};
 use crate::kv::types::items::Element;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use tempfile::SpooledTempFile;
 
 /// The parts of a larger stream that cannot be passed on yet go to a temporary file.
-const SPOOL_MEMORY_BYTES: usize = 16 << 20;
+pub const SPOOL_MEMORY_BYTES: usize = 16 << 20;
 
 impl From<DecodeError> for Error {
     fn from(error: DecodeError) -> Error {
@@ -248,26 +250,30 @@ fn copy_value(
 }
 
 /// The format of an exported file.
-pub struct RdbFile {
+pub struct RdbFile<S> {
     dialect: Dialect,
+    has_one_database: bool,
     /// `None` until the header has been written.
     writer: Option<FileWriter>,
-    encoder: Encoder<SpooledTempFile>,
+    encoder: Encoder<S>,
     is_within_value: bool,
 }
 
-impl RdbFile {
-    pub fn new(dialect: Dialect) -> RdbFile {
+impl<S: Spool> RdbFile<S> {
+    /// Creates the format of a file with `databases`. A single one gets the number 0, because a default Redis refuses
+    /// numbers from 16 up. `spool` holds one stream at a time.
+    pub fn new(dialect: Dialect, databases: Databases, spool: S) -> RdbFile<S> {
         RdbFile {
             dialect,
+            has_one_database: databases.iter().count() == 1,
             writer: None,
-            encoder: Encoder::new(tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES)),
+            encoder: Encoder::new(spool),
             is_within_value: false,
         }
     }
 }
 
-impl Format for RdbFile {
+impl<S: Spool> Format for RdbFile<S> {
     type Checkpoint = Option<FileWriter>;
 
     fn checkpoint(&self) -> Option<FileWriter> {
@@ -275,7 +281,8 @@ impl Format for RdbFile {
     }
 
     fn roll_back(&mut self, writer: Option<FileWriter>) {
-        *self = RdbFile { writer, ..RdbFile::new(self.dialect) };
+        self.writer = writer;
+        self.is_within_value = false;
     }
 
     fn write(
@@ -291,7 +298,9 @@ impl Format for RdbFile {
         };
         if !std::mem::replace(&mut self.is_within_value, !is_last) {
             let value_type = rdb::type_of(info.key_type, has_field_ttls.then_some(self.dialect));
-            writer.begin_key(out, split_database(&info.key), value_type, expires_at_ms)?;
+            let (database, name) = split_database(&info.key);
+            let number = if self.has_one_database { 0 } else { database };
+            writer.begin_key(out, (number, name), value_type, expires_at_ms)?;
             self.encoder.begin(&mut writer.through(out), value_type, length)?;
         }
         let out = &mut writer.through(out);

@@ -1,5 +1,6 @@
 //! `catstore backup` writes all keys to an archive or follows them into a repository, and `catstore export` to an RDB file.
 
+use crate::access::Databases;
 use crate::cmd::keys::get;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
 use crate::cmd::terminal::{output, progress, signals};
@@ -8,7 +9,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::Dialect;
 use crate::system::lower_thread_priority;
 use crate::transfer::backup::{Archive, Backup, Format};
-use crate::transfer::rdb::RdbFile;
+use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
 use crate::transfer::repository::archiver;
 use crate::transfer::repository::objects::Objects;
 use std::ffi::OsString;
@@ -54,7 +55,7 @@ pub struct ExportArgs {
     /// RDB file to write; an existing file is replaced atomically. Use `-` for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Export only this database [default: all of them]
+    /// Export only this database, which is number 0 in the file [default: all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
     /// Write the format of Valkey 9, which stores the TTLs of hash fields differently from Redis
@@ -114,8 +115,10 @@ impl ExportArgs {
     /// Writes the RDB file.
     pub fn run(self) -> Result<()> {
         let database = self.client.find_database(self.db.as_deref())?;
-        Keys { client: &self.client, prefix: &[], database, compresses: false }
-            .save(RdbFile::new(if self.valkey { Dialect::Valkey } else { Dialect::Redis }), Some(&self.file))
+        let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
+        let databases = database.map_or(Databases::ALL, Databases::only);
+        let format = RdbFile::new(dialect, databases, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES));
+        Keys { client: &self.client, prefix: &[], database, compresses: false }.save(format, Some(&self.file))
     }
 }
 
