@@ -62,6 +62,8 @@ pools! {
     CURSOR_CHECKS: Tasks(16), "checks of watch cursors";
     /// Each one adds work to every command.
     MONITORS: Fixed(32), "clients in MONITOR mode";
+    /// Each has a thread, a snapshot and about 20 MiB of buffers.
+    RDB_DOWNLOADS: Fixed(2), "downloads of RDB files";
     REPORTS: Items(4), "reports on the activity of the cluster";
 }
 

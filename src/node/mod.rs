@@ -278,6 +278,11 @@ impl Node {
         self.store().state()
     }
 
+    /// Returns the free disk space, in bytes, below which this node rejects new data.
+    pub fn disk_reserve(&self) -> u64 {
+        self.store().disk_reserve()
+    }
+
     /// Returns a worker's replica.
     ///
     /// # Errors

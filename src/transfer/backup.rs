@@ -18,6 +18,7 @@ use crate::kv::dump::Fragment;
 use crate::kv::dump::export::{Export, ExportPosition, ExportedFragment};
 use crate::kv::types::items::Element;
 use crate::store::record::CHUNK_SIZE;
+use bytes::Bytes;
 use indicatif::ProgressBar;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek as _, SeekFrom, Write};
@@ -57,6 +58,36 @@ pub trait Format {
     ) -> io::Result<()>;
     /// Completes the file.
     fn finish(self, out: &mut dyn Write) -> io::Result<()>;
+}
+
+/// Access to the snapshots that leaders hold for backups. The methods block.
+pub trait Snapshots {
+    /// Returns the group that owns `slot`, according to cached routes.
+    fn owner(&self, slot: u16) -> Option<u32>;
+    /// Makes the leader of `group` hold a snapshot.
+    fn hold(&self, group: u32) -> Result<BackupView>;
+    /// Takes an encoded [`ExportPosition`], and returns an encoded [`Export`].
+    fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes>;
+    /// Releases a snapshot. If this fails, it expires.
+    fn release(&self, snapshot: &BackupView);
+}
+
+impl Snapshots for Client {
+    fn owner(&self, slot: u16) -> Option<u32> {
+        self.cached_view().slots.owner(slot)
+    }
+
+    fn hold(&self, group: u32) -> Result<BackupView> {
+        self.begin_backup(group).inspect_err(|_| drop(self.cluster()))
+    }
+
+    fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes> {
+        self.read_backup(snapshot, &position).map(Bytes::from)
+    }
+
+    fn release(&self, snapshot: &BackupView) {
+        self.end_backup(snapshot);
+    }
 }
 
 /// What a backup holds.
@@ -232,7 +263,7 @@ impl Backup<'_> {
         let mut to =
             Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
         let mut missing = slots_in(self.database);
-        let (group, snapshot) = self.take_snapshot(&missing)?;
+        let (group, snapshot) = take_snapshot(self.client, &missing)?;
         self.begin(&snapshot, &mut to).inspect_err(|_| self.client.end_backup(&snapshot))?;
         let mut first = Some((group, snapshot));
         let mut snapshots = 0;
@@ -240,7 +271,7 @@ impl Backup<'_> {
             let checkpoint = to.format.checkpoint();
             let before = to.totals;
             to.out.get_mut().begin_group().map_err(write_error)?;
-            let (group, snapshot) = first.take().map_or_else(|| self.take_snapshot(&missing), Ok)?;
+            let (group, snapshot) = first.take().map_or_else(|| take_snapshot(self.client, &missing), Ok)?;
             snapshots += 1;
             let written = self.write_group(group, &snapshot, &missing, &mut to);
             self.client.end_backup(&snapshot);
@@ -293,23 +324,6 @@ impl Backup<'_> {
         written.map_err(|error| self.write_error(error))
     }
 
-    /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
-    fn take_snapshot(&self, missing: &SlotSet) -> Result<(u32, BackupView)> {
-        let owner = || {
-            let owner =
-                missing.spans().first().and_then(|span| self.client.cached_view().slots.owner(span.first));
-            owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))
-        };
-        owner()?;
-        // The client gives up early on a node that is stopping, although it may be restarted. An attempt that has used
-        // nearly all of the time is not repeated.
-        Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT * 9 / 10).retry(is_transient, || {
-            let group = owner()?;
-            let snapshot = self.client.begin_backup(group).inspect_err(|_| drop(self.client.cluster()))?;
-            Ok((group, snapshot))
-        })
-    }
-
     /// Writes the keys of `snapshot` that are in the `missing` slots. Returns the slots that were backed up.
     fn write_group(
         &self,
@@ -318,52 +332,109 @@ impl Backup<'_> {
         missing: &SlotSet,
         to: &mut Destination<impl Format>,
     ) -> Result<SlotSet> {
-        // The intersection of the missing slots and those in the snapshot.
-        let slots = missing.difference(&missing.difference(&snapshot.slots));
-        if slots.is_empty() {
-            return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
-        }
         let bar = (self.progress)(&format!("group {group}"), snapshot.bytes);
-        let now = wall_clock_ms();
-        let mut check = ValueCheck::default();
-        for &database in snapshot.databases.iter().filter(|number| slots.overlaps(&database_slots(**number)))
-        {
-            let mut next = Some(ExportPosition::start(database, self.prefix));
-            while let Some(position) = next {
-                let export = self.fetch(snapshot, &position)?;
-                for fragment in export.fragments {
-                    let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
-                    if is_live && slots.contains(slot(&fragment.info.key)) {
-                        let size = fragment.fragment.content_bytes() as u64;
-                        bar.inc(size);
-                        check.add(&fragment)?;
-                        to.totals = Totals {
-                            keys: to.totals.keys + u64::from(fragment.is_last),
-                            bytes: to.totals.bytes + size,
-                        };
-                        let expires_at_ms =
-                            fragment.expires.map(|at| now.saturating_add(at - snapshot.clock));
-                        to.format
-                            .write(&mut to.out, fragment, expires_at_ms)
-                            .map_err(|error| self.write_error(error))?;
-                    }
-                }
-                next = export.next;
-            }
-        }
-        Ok(slots)
-    }
-
-    fn fetch(&self, snapshot: &BackupView, position: &ExportPosition) -> Result<Export> {
-        let malformed =
-            |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
-        let bytes = self.client.read_backup(snapshot, &codec::encode(position).map_err(malformed)?)?;
-        codec::decode(&bytes.into()).map_err(malformed)
+        read_group(self.client, snapshot, missing, self.prefix, |fragment, expires_at_ms| {
+            let size = fragment.fragment.content_bytes() as u64;
+            bar.inc(size);
+            to.totals.keys += u64::from(fragment.is_last);
+            to.totals.bytes += size;
+            to.format.write(&mut to.out, fragment, expires_at_ms).map_err(|error| self.write_error(error))
+        })
     }
 
     fn write_error(&self, error: io::Error) -> Error {
         Error::new(ErrorCode::Io, format!("cannot write {}", self.name)).cause(error)
     }
+}
+
+/// Writes the keys of the `missing` slots to `out`, without holding a group back in a spool.
+///
+/// # Errors
+///
+/// Those of [`Backup::write`]. It also fails if a snapshot is lost after one of its keys has been written.
+pub fn stream(
+    source: &dyn Snapshots,
+    mut missing: SlotSet,
+    mut format: impl Format,
+    out: &mut dyn Write,
+) -> Result<()> {
+    let write_error = |error| Error::new(ErrorCode::Io, "cannot write the export").cause(error);
+    let mut snapshots = 0;
+    while !missing.is_empty() {
+        let (_, snapshot) = take_snapshot(source, &missing)?;
+        snapshots += 1;
+        let mut has_written = false;
+        let read = read_group(source, &snapshot, &missing, &[], |fragment, expires_at_ms| {
+            has_written = true;
+            format.write(out, fragment, expires_at_ms).map_err(write_error)
+        });
+        source.release(&snapshot);
+        match read {
+            Ok(slots) => {
+                missing = missing.difference(&slots);
+                snapshots = 0;
+            }
+            Err(error) if has_written || !is_transient(&error) || snapshots == MAX_SNAPSHOTS => {
+                return Err(error);
+            }
+            Err(_) => std::thread::sleep(RETRY_DELAY),
+        }
+    }
+    format.finish(out).and_then(|()| out.flush()).map_err(write_error)
+}
+
+/// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.
+fn take_snapshot(source: &dyn Snapshots, missing: &SlotSet) -> Result<(u32, BackupView)> {
+    let owner = || {
+        let owner = missing.spans().first().and_then(|span| source.owner(span.first));
+        owner.ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))
+    };
+    owner()?;
+    // The client gives up early on a node that is stopping, although it may be restarted. An attempt that has used
+    // nearly all of the time is not repeated.
+    Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT * 9 / 10).retry(is_transient, || {
+        let group = owner()?;
+        Ok((group, source.hold(group)?))
+    })
+}
+
+/// Passes the keys of `snapshot` that are in the `missing` slots and have `prefix` to `write`, which takes the arguments of
+/// [`Format::write`]. Returns the slots that were read.
+fn read_group(
+    source: &dyn Snapshots,
+    snapshot: &BackupView,
+    missing: &SlotSet,
+    prefix: &[u8],
+    mut write: impl FnMut(ExportedFragment, Option<u64>) -> Result<()>,
+) -> Result<SlotSet> {
+    let slots = missing.intersection(&snapshot.slots);
+    if slots.is_empty() {
+        return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
+    }
+    let now = wall_clock_ms();
+    let mut check = ValueCheck::default();
+    for &database in snapshot.databases.iter().filter(|number| slots.overlaps(&database_slots(**number))) {
+        let mut next = Some(ExportPosition::start(database, prefix));
+        while let Some(position) = next {
+            let export = fetch(source, snapshot, &position)?;
+            for fragment in export.fragments {
+                let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
+                if is_live && slots.contains(slot(&fragment.info.key)) {
+                    check.add(&fragment)?;
+                    let expires_at_ms = fragment.expires.map(|at| now.saturating_add(at - snapshot.clock));
+                    write(fragment, expires_at_ms)?;
+                }
+            }
+            next = export.next;
+        }
+    }
+    Ok(slots)
+}
+
+fn fetch(source: &dyn Snapshots, snapshot: &BackupView, position: &ExportPosition) -> Result<Export> {
+    let malformed = |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
+    let bytes = source.read(snapshot, codec::encode(position).map_err(malformed)?)?;
+    codec::decode(&bytes).map_err(malformed)
 }
 
 /// Returns whether another snapshot may succeed. `NotFound` means that the node no longer has the previous one.

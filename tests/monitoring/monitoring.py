@@ -166,11 +166,14 @@ def check_exporter(exporter, port):
         'errors_total{err="ERR"}': 1,
         "evicted_keys_total": 0,
         "rejected_connections_total": 0,
+        "rdb_bgsave_in_progress": 0,
+        "rdb_last_bgsave_status": 1,
         "keyspace_hits_total": 40,
         "keyspace_misses_total": 25,
         'latency_percentiles_usec_count{cmd="set"}': 40,
     }
     assert_equal({name: metrics.get(name) for name in counts}, counts)
+    assert 0 <= time.time() - metrics["rdb_last_save_timestamp_seconds"] < 3600
     assert any(name.startswith("connected_clients_details") and 'name="shop"' in name for name in metrics)
     assert metrics["slowlog_length"] > 0 and metrics["config_maxclients"] > 0
     assert 0 < metrics['commands_duration_seconds_total{cmd="set"}'] <= elapsed

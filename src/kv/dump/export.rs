@@ -87,7 +87,12 @@ pub struct Export {
 ///
 /// [`ErrorCode::Overloaded`] if too many backups are in progress, and
 /// [`ErrorCode::Migrating`] if the ownership of some of the group's slots is undecided.
-pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Result<BackupView> {
+pub fn begin(
+    replica: &Replica<Keyspace>,
+    snapshot: &Snapshot,
+    id: u64,
+    is_for_client: bool,
+) -> Result<BackupView> {
     let published = &snapshot.published;
     // The new owner of a frozen slot may already have accepted writes to it.
     if published.awaits_slots() || published.control.migrations.has_frozen_slots() {
@@ -96,7 +101,7 @@ pub fn begin(replica: &Replica<Keyspace>, snapshot: &Snapshot, id: u64) -> Resul
     }
     let slots = published.slots.assigned_slots();
     let bytes = published.counters.bytes;
-    replica.hold_backup(id, snapshot, bytes)?;
+    replica.hold_backup(id, snapshot, bytes, is_for_client)?;
     Ok(BackupView {
         node: String::new(),
         id,

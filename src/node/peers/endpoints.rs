@@ -233,6 +233,8 @@ pub enum AdminRequest {
     BeginBackup {
         /// The group ID.
         group: u32,
+        /// Whether it is for a Redis client, which must leave room for the backups of operators.
+        is_for_client: bool,
     },
     /// Reads the next fragments of a backup that this node holds.
     ReadBackup {

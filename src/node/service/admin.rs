@@ -21,7 +21,7 @@ use crate::node::worker::{Worker, verify};
 use crate::node::{DirectoryInfo, Node, lifecycle};
 use crate::replica::Leader;
 use crate::router::{DEFAULT_TIMEOUT, no_leader};
-use crate::rpc::{CallError, Json};
+use crate::rpc::{CallError, Channel, Endpoint, Json, Method};
 use crate::system::random_u64;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -39,6 +39,16 @@ const BACKUP_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the masters may take to change a setting for a Redis client, which retries after about two seconds.
 const SETTINGS_TIMEOUT: Duration = Duration::from_millis(1200);
 const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// [`Admin`] for the contents of a backup, which can be large, and must not delay heartbeats.
+struct BulkAdmin;
+
+impl Endpoint for BulkAdmin {
+    const METHOD: Method = Method::Admin;
+    const CHANNEL: Channel = Channel::Bulk;
+    type Request = Json<RelayedAdminRequest>;
+    type Response = AdminResponse;
+}
 
 impl AdminRequest {
     fn required_role(&self) -> Role {
@@ -87,8 +97,8 @@ impl Node {
         let administrator = (caller.role == Role::Admin).then_some(who);
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
         match (target.filter(|target| *target != self.address()), request) {
-            (_, AdminRequest::BeginBackup { group }) => {
-                begin_backup_on_leader(self, group, Instant::now() + client_timeout).await
+            (_, AdminRequest::BeginBackup { group, is_for_client }) => {
+                begin_backup_on_leader(self, group, is_for_client, Instant::now() + client_timeout).await
             }
             // Another node would not know what to leave out.
             (_, AdminRequest::Cluster) if !caller.has_all_databases() => {
@@ -161,9 +171,16 @@ pub(super) async fn relay(
         let detail = "the cluster has no node at the address in Catstore-Node";
         return Err(Error::new(ErrorCode::NotFound, detail));
     }
-    let is_change = request.required_role() == Role::Admin;
+    let reads_backup = matches!(request, AdminRequest::ReadBackup { .. });
+    let is_change = request.required_role() == Role::Admin && !reads_backup;
     let request = Json(RelayedAdminRequest { administrator, request });
-    node.shared.peers.client().call::<Admin>(target, &request, deadline).await.map_err(|error| match error {
+    let client = node.shared.peers.client();
+    let reply = if reads_backup {
+        client.call::<BulkAdmin>(target, &request, deadline).await
+    } else {
+        client.call::<Admin>(target, &request, deadline).await
+    };
+    reply.map_err(|error| match error {
         CallError::NoReply(cause) if is_change => {
             let detail = format!("{target} did not reply; the request may have been executed");
             Error::new(ErrorCode::UnknownOutcome, detail).cause(cause)
@@ -250,7 +267,9 @@ async fn execute(
         AdminRequest::Archive(request) => {
             super::archive::serve(node, request).await.map(AdminResponse::Bytes)
         }
-        AdminRequest::BeginBackup { group } => begin_backup(node, group, deadline).await,
+        AdminRequest::BeginBackup { group, is_for_client } => {
+            begin_backup(node, group, is_for_client, deadline).await
+        }
         AdminRequest::ReadBackup { id, position } => {
             let replica = node.replica()?;
             Ok(AdminResponse::Bytes(blocking(move || export::read(&replica, id, &position)).await?.into()))
@@ -398,20 +417,27 @@ async fn close(node: &Arc<Node>, index: Option<u32>) -> Result<AdminResponse> {
 }
 
 /// Starts a backup on the leader of `group`, trying its members until `deadline`.
-async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant) -> Result<AdminResponse> {
+async fn begin_backup_on_leader(
+    node: &Arc<Node>,
+    group: u32,
+    is_for_client: bool,
+    deadline: Instant,
+) -> Result<AdminResponse> {
     node.check_routes()?;
     if node.view().group(group).is_none_or(|group| group.members.is_empty()) {
         return Err(Error::new(ErrorCode::Moved, format!("group {group} has no known members"))
             .hint("refresh your routes from /cluster"));
     }
-    let request =
-        Json(RelayedAdminRequest { administrator: None, request: AdminRequest::BeginBackup { group } });
+    let request = Json(RelayedAdminRequest {
+        administrator: None,
+        request: AdminRequest::BeginBackup { group, is_for_client },
+    });
     let is_final = |error: &Error| {
         matches!(error.code(), ErrorCode::Overloaded | ErrorCode::Migrating)
             || error.code().retry_advice() == RetryAdvice::Never
     };
     for delay in Backoff::up_to(BACKUP_RETRY_DELAY).within(deadline.remaining()) {
-        match begin_backup(node, group, deadline).await {
+        match begin_backup(node, group, is_for_client, deadline).await {
             Err(error) if !is_final(&error) => {}
             result => return result,
         }
@@ -429,7 +455,12 @@ async fn begin_backup_on_leader(node: &Arc<Node>, group: u32, deadline: Instant)
 }
 
 /// Starts a backup on this node. Fails with `NotLeader` unless it is the leader of `group`.
-async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<AdminResponse> {
+async fn begin_backup(
+    node: &Node,
+    group: u32,
+    is_for_client: bool,
+    deadline: Instant,
+) -> Result<AdminResponse> {
     let replica = node.replica().map_err(|_| not_leader_error())?;
     if node.group() != Some(group) || replica.leader() != Leader::Local {
         return Err(not_leader_error());
@@ -439,7 +470,7 @@ async fn begin_backup(node: &Node, group: u32, deadline: Instant) -> Result<Admi
         None => replica.confirmed_snapshot(deadline).await?,
     };
     let id = random_u64()?;
-    let view = blocking(move || export::begin(&replica, &snapshot, id)).await?;
+    let view = blocking(move || export::begin(&replica, &snapshot, id, is_for_client)).await?;
     json(&BackupView { node: node.address().to_owned(), ..view })
 }
 

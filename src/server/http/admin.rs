@@ -41,7 +41,9 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::Recover => AdminRequest::Recover(read_json(&mut call).await?),
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
-        AdminOperation::BeginBackup => AdminRequest::BeginBackup { group: call.query.required("group")? },
+        AdminOperation::BeginBackup => {
+            AdminRequest::BeginBackup { group: call.query.required("group")?, is_for_client: false }
+        }
         AdminOperation::ReadBackup => {
             let (position, _reservation) = body::read(&mut call, MAX_BACKUP_POSITION_BYTES).await?;
             AdminRequest::ReadBackup { id: number(call.rest)?, position: position.to_vec() }
@@ -73,7 +75,7 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::Drain(options) if options.dry_run => None,
         AdminRequest::Rebalance(options) => Some(format!("rebalance {}", json!(options))),
         AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
-        AdminRequest::BeginBackup { group } => Some(format!("back up group {group}")),
+        AdminRequest::BeginBackup { group, .. } => Some(format!("back up group {group}")),
         AdminRequest::FinishRestore => Some("open the restored cluster to applications".to_owned()),
         AdminRequest::Archive(_)
         | AdminRequest::Database(_)

@@ -17,6 +17,7 @@ mod connection;
 mod console;
 mod encoder;
 mod errors;
+mod export;
 mod journal;
 pub mod parser;
 mod pause;

@@ -42,6 +42,16 @@ pub(super) enum Replication {
     ReplicaOf(String),
 }
 
+/// What a client has said about its `SYNC` with `REPLCONF`.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SyncOptions {
+    /// Whether it can read a file that ends with a mark, rather than beginning with its length.
+    pub accepts_mark: bool,
+    /// Whether it wants no writes after the file, unlike a replica.
+    pub only_file: bool,
+    pub only_functions: bool,
+}
+
 /// The settings of `CLIENT TRACKING`.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Tracking {
@@ -85,6 +95,7 @@ pub(super) struct Session {
     pub port: Port,
     pub replication: Replication,
     pub reply_mode: ReplyMode,
+    pub sync: SyncOptions,
     pub tracking: Option<Arc<Tracking>>,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
     pub overrides_caching: bool,
@@ -109,6 +120,7 @@ impl Session {
             port,
             replication: Replication::Initial,
             reply_mode: ReplyMode::On,
+            sync: SyncOptions::default(),
             tracking: None,
             overrides_caching: false,
             closing: false,

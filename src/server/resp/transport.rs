@@ -224,6 +224,15 @@ impl Transport {
         Ok(())
     }
 
+    /// Sends `bytes` without framing, and waits until the socket has taken all output.
+    pub(super) async fn send_raw(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.output.extend_from_slice(bytes);
+        while self.has_output() {
+            self.transfer(0).await?;
+        }
+        Ok(())
+    }
+
     async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         for slice in bytes.chunks(OUTPUT_HIGH_WATER) {
             self.output.extend_from_slice(slice);

@@ -113,6 +113,7 @@ const READ_COMMANDS: &str = "\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\
     eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,acl whoami,hello 2,monitor,slowlog get,\
+    bgsave,lastsave,psync ? -1,replconf,save,sync,\
     bitcount K,bitfield_ro K get u8 0,bitpos K 1,getbit K 0,object encoding K,hexists K f,hget K f,\
     hgetall K,hkeys K,hlen K,hmget K f,hrandfield K,hscan K 0,hstrlen K f,hvals K,lindex K 0,llen K,\
     lpos K x,lrange K 0 1,scard K,sdiff app/a K,sinter app/a K,sintercard 2 app/a K,sismember K x,\
@@ -201,6 +202,7 @@ fn prefix_token_is_confined_to_its_keys_until_revoked() {
     for key in ["/kv/a", "/kv/z"] {
         request_as(server, "w", "PUT", key, "x").assert_status(201);
     }
+    log_in(server, token).pipeline(&["REPLCONF capa eof rdb-only 1", "SYNC"])[1].assert_error("NOPERM");
     for path in ["/kv", "/kv?prefix=n", "/kv?after=0", "/kv?consistency=stale"] {
         assert_eq!(listed_keys(&request_as(server, token, "GET", path, "").json()), ["new/1"]);
     }

@@ -18,6 +18,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
         "CLUSTER COMMAND CONFIG INFO LATENCY LOLWUT MEMORY MONITOR ROLE SLOWLOG WAIT WAITAOF",
         "the reply describes the server",
     ),
+    ("BGSAVE LASTSAVE PSYNC REPLCONF SAVE SYNC", "it concerns the files of the server"),
     ("ACL AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
     ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
 ];

@@ -5,6 +5,7 @@
 use catstore_harness::collections::{assert_same_keys, create_samples};
 use catstore_harness::redis_client::{Redis, Value, servers_to_test, start_redis_server};
 use catstore_harness::{ChildGuard, Cluster, TestEnv, run_command, slot_counts, wait_until};
+use std::io::{BufRead as _, Read as _};
 use std::path::Path;
 
 /// Starts a server that loads and saves `file`.
@@ -56,6 +57,69 @@ fn every_type_survives_a_round_trip_through_two_groups() {
         let printed = cluster.run(&["import", exported.to_str().unwrap(), "--dry-run"]).assert_exit(0).text();
         assert!(printed.starts_with("would import 1 key "), "{printed}");
     }
+}
+
+#[test]
+fn redis_cli_downloads_the_databases_of_its_token() {
+    let cluster = Cluster::start();
+    let created = cluster.run(&["database", "create", "shop", "--json"]).assert_exit(0).json();
+    let token = created["token"].as_str().unwrap();
+    let [mut admin, mut shop] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
+    admin.pipeline(&["SET plain 1", "SELECT 7", "SET seven 7"]);
+    let file = cluster.env.path("dump.rdb");
+    let keys_in_file = || {
+        let (_server, mut copy) = start_server(&cluster.env, "redis-server", &file);
+        Value::Array(copy.pipeline(&["KEYS *", "SELECT 7", "KEYS *"])).text()
+    };
+    let download = |port: u16, options: &[&str]| {
+        let mut command = cluster.env.command("redis-cli");
+        command.args(["-p", &port.to_string()]).args(options).arg(&file);
+        run_command(command, b"").assert_exit(0);
+        keys_in_file()
+    };
+    assert_eq!(download(cluster.gateway().port, &["--rdb"]), "plain OK seven");
+    assert_eq!(download(cluster.server.port, &["--functions-rdb"]), " OK ");
+
+    shop.pipeline(&[&format!("AUTH {token}"), "XADD orders * item hat"]);
+    assert_eq!(download(cluster.server.port, &["-a", token, "--rdb"]), "orders OK ");
+    cluster.run(&["export", file.to_str().unwrap(), "--db", "shop"]).assert_exit(0);
+    assert_eq!(keys_in_file(), "orders OK ");
+
+    for command in ["SYNC", "PSYNC ? -1", "SAVE", "BGSAVE"] {
+        admin.query(command).unwrap().assert_error("redis-cli --rdb");
+    }
+}
+
+#[test]
+fn downloads_are_limited_and_a_failed_one_has_no_end_mark() {
+    let cluster = Cluster::start();
+    let port = cluster.server.port;
+    // The value takes no space, but the file is far larger than the buffers of a socket.
+    Redis::connect(port).unwrap().query("SETRANGE sparse 400000000 x").unwrap();
+    let start = || {
+        let mut redis = Redis::connect(port).unwrap();
+        redis.query("REPLCONF capa eof rdb-only 1").unwrap();
+        redis.send(b"SYNC\r\n").unwrap();
+        let mut line = String::new();
+        redis.0.read_line(&mut line).unwrap();
+        match line.trim_end().strip_prefix("$EOF:") {
+            Some(mark) => Ok((redis, mark.to_owned())),
+            None => Err(line),
+        }
+    };
+    let stalled = [(); 2].map(|()| start().unwrap());
+    assert!(start().is_err_and(|line| line.starts_with("-TRYAGAIN")));
+    drop(stalled);
+
+    // These are more snapshots than a leader holds at once.
+    for _ in 0..8 {
+        wait_until("a download starts", || start().ok());
+    }
+    let (mut redis, mark) = wait_until("a download starts", || start().ok());
+    cluster.server.request("POST", "/close/0", &[], None).assert_status(200);
+    let mut received = Vec::new();
+    redis.0.read_to_end(&mut received).unwrap();
+    assert!(received.starts_with(b"REDIS") && !received.ends_with(mark.as_bytes()));
 }
 
 #[test]

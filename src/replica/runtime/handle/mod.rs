@@ -453,15 +453,16 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// Returns `Overloaded` if too many backups are held.
-    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64) -> Result<()>
+    /// Returns `Overloaded` if too many backups are held. Those for clients leave half of the room to operators.
+    pub fn hold_backup(&self, id: u64, snapshot: &Snapshot<M>, bytes: u64, is_for_client: bool) -> Result<()>
     where
         M::Published: Clone,
     {
         let mut offers = self.shared.offers.lock();
         // Checked under the lock, because a backup that was added after closing would never be released.
         self.shared.check_open()?;
-        if offers.len() >= MAX_OFFERS {
+        let limit = if is_for_client { MAX_OFFERS / 2 } else { MAX_OFFERS };
+        if offers.len() >= limit {
             return Err(overloaded("backups are in progress")
                 .hint("retry later; an abandoned backup expires after one minute"));
         }

@@ -7,6 +7,7 @@ mod connection;
 mod help;
 mod introspection;
 mod keyspace;
+mod persistence;
 mod pubsub;
 mod script;
 mod server;
@@ -15,6 +16,7 @@ mod topology;
 mod tracking;
 mod wait;
 
+pub(super) use persistence::NO_REPLICAS;
 pub(super) use script::{fetch_script, lacks_script};
 pub(super) use wait::await_replicas;
 
@@ -106,6 +108,8 @@ pub(super) enum Handler {
     Subscription(SubscriptionChange),
     /// Turns the connection into a monitor.
     Monitor,
+    /// Sends an RDB file, and closes the connection.
+    Sync,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -191,6 +195,7 @@ const SERVER_TOPICS: &[(&str, Option<&str>, &[Spec])] = &[
     ("Transactions", Some("transaction"), TRANSACTION_COMMANDS),
     ("Connection", Some("connection"), connection::COMMANDS),
     ("Server", None, server::COMMANDS),
+    ("Persistence", None, persistence::COMMANDS),
     ("Replication", None, topology::COMMANDS),
     ("Cluster", None, cluster::COMMANDS),
 ];
@@ -274,7 +279,7 @@ pub(super) async fn execute_locally(
         Handler::Control(_) => Ok(Reply::Ok),
         // Outside of a transaction, the connection executes these. They send several replies, which the reply to `EXEC`
         // cannot represent.
-        Handler::Subscription(_) | Handler::Monitor => {
+        Handler::Subscription(_) | Handler::Monitor | Handler::Sync => {
             Err(CommandError::new("ERR Command not allowed inside a transaction"))
         }
         Handler::Data(_) => Err(format!("ERR '{}' cannot be executed here", spec.name).into()),

@@ -7,7 +7,6 @@ use crate::access::Role;
 use crate::api::DatabasePolicy;
 use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_ms;
-use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, excerpt, wrong_arity};
 use crate::kv::types::info::{
     REDIS_VERSION, eviction_policy, format_section, keyspace_info, limit_info, memory_info, selects_section,
@@ -316,10 +315,7 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             let scripts = script_cache::count(session.tenant());
             format!("{used} {total} number_of_cached_scripts:{scripts} {}", limit_info(&policy))
         }
-        "Persistence" => {
-            let is_loading = node.check_health().is_err_and(|error| error.code() == ErrorCode::Starting);
-            format!("loading:{} aof_enabled:1 aof_rewrite_in_progress:0", u8::from(is_loading))
-        }
+        "Persistence" => super::persistence::info(node),
         "Stats" => {
             let mut fields = vec![
                 format!("total_connections_received:{}", load(&node.metrics.redis_connections_total)),

@@ -4,6 +4,7 @@ mod blocking;
 mod handshake;
 mod pipeline;
 mod pubsub;
+mod sync;
 mod tracking;
 
 use self::pipeline::{PendingReply, Pipeline};
@@ -701,6 +702,12 @@ impl Client {
                 reply.unwrap_or(Err(ABANDONED))
             }
             Handler::Monitor => self.monitor(),
+            Handler::Sync => {
+                Box::pin(self.sync()).await?;
+                // The file was the reply.
+                self.session.reply_mode = ReplyMode::Off;
+                Ok(Reply::Ok)
+            }
             _ => commands::execute_locally(&mut self.session, spec, arguments).await,
         }
     }
