@@ -150,6 +150,7 @@ fn keys_with_flags(args: &Args<'_>) -> CommandResult {
     // The flags of these commands depend on their arguments.
     let equivalent = match (spec.name, &args.option(1)[..]) {
         ("set", _) if has_option(3, "GET") => "getset",
+        ("set", _) if has_option(3, "IFEQ") || has_option(3, "IFNE") => "setrange",
         ("bitfield", _) if !has_option(2, "SET") && !has_option(2, "INCRBY") => "bitfield_ro",
         ("xgroup", "CREATE" | "CREATECONSUMER") => "sadd",
         ("xgroup", "SETID") => "xsetid",
