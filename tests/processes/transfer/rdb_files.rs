@@ -116,7 +116,7 @@ fn downloads_are_limited_and_a_failed_one_has_no_end_mark() {
         wait_until("a download starts", || start().ok());
     }
     let (mut redis, mark) = wait_until("a download starts", || start().ok());
-    cluster.server.request("POST", "/close/0", &[], None).assert_status(200);
+    cluster.server.get("/close/0").assert_status(200);
     let mut received = Vec::new();
     redis.0.read_to_end(&mut received).unwrap();
     assert!(received.starts_with(b"REDIS") && !received.ends_with(mark.as_bytes()));
