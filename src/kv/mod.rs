@@ -21,6 +21,7 @@
 //! - **Piece**: as much of a streamed reply as is read at a time.
 //! - **Fragment**: as much of a value as a backup or an import carries at a time.
 //! - **Page**: a row that holds a node of the tree of a list, sorted set or stream.
+//! - **Catalog**: the libraries of functions of the cluster, or of one database.
 //! - **Batch**: the transactions that are evaluated into one log entry.
 //! - **Group clock**: the time in milliseconds that TTLs are measured in. It is stored in each entry.
 //! - **Session**: the last request, and its reply, of a client that sends request IDs, or of a router.
@@ -45,8 +46,8 @@ pub mod types;
 
 pub use eval::{
     Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
-    Response, Snapshot, Stop, Transaction, Wait, initial_rows, read, read_piece, read_until_cancelled,
-    too_expensive_for_a_reader,
+    Response, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
+    read_until_cancelled, too_expensive_for_a_reader,
 };
 pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
@@ -55,9 +56,12 @@ pub use model::{
     Failure, GroupCounts, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
     MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
     Page, Pin, PinGuard, PinLease, Reply, RequestLimits, STAGING_INFIX, Selection, StreamedReply,
-    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob,
+    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob, libraries,
 };
-pub use script::{COMPILER_SUBCOMMAND, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, run_compiler};
+pub use script::{
+    COMPILER_SUBCOMMAND, Program, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, library_name,
+    run_compiler,
+};
 pub use tree::Sizes as TreeSizes;
 pub use txn::clients::{receipts, sessions};
 pub use txn::collection::hashed::{self, ScanOptions};

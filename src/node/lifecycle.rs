@@ -81,6 +81,8 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     spawn_thread("pauses", clock::watch_pauses)?;
     let listener = listen(node)?;
     health::start_probes(node)?;
+    let repairing = Arc::clone(node);
+    spawn_thread("libraries", move || super::libraries::keep_repairing(&repairing))?;
     super::affinity::start_checks(node)?;
     let starting = Arc::clone(node);
     let port = listener.port();

@@ -24,6 +24,7 @@
 mod affinity;
 mod config;
 mod copies;
+mod libraries;
 mod lifecycle;
 mod login;
 mod master;

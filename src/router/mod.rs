@@ -18,6 +18,7 @@
 //! | `pipeline` | Performs the dispatcher's attempts, here or on another node |
 //! | `local` | Executes an attempt on this node's replica |
 //! | `scripts` | Caches and compiles scripts, and runs those that only read |
+//! | `libraries` | Copies the libraries of functions to all groups |
 //! | `streaming` | Moves values and replies that are too large to hold in memory |
 //! | `keyspace` | Lists, counts and deletes the keys of all groups |
 
@@ -26,6 +27,7 @@ mod endpoints;
 mod errors;
 mod failures;
 mod keyspace;
+mod libraries;
 mod local;
 mod metering;
 mod pipeline;

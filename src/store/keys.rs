@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | counters | `01 63` ("c") | the state machine's counters |
 //! | topology | `01 64` ("d") | the cluster topology, on masters |
+//! | catalog stamp | `01 66` ("f"), owner u8 | the version and the hash of a catalog |
 //! | key count | `01 6b` ("k"), slot u16 | number of keys, and of keys with a TTL; in a database's first slot, also its size |
 //! | lineage | `01 6c` ("l") | the index and the term of the first entry of each recent term |
 //! | flush marker | `01 6d` ("m") | empty; local to this replica |
@@ -29,6 +30,7 @@
 //! | page | `0f`, slot u16, tree u64, number u48 | a page of a tree |
 //! | overflow | `10`, slot u16, tree u64, number u48 | a record that holds a large element of a tree |
 //! | subkey tail | `11`, slot u16, table u64, BLAKE3 hash of the subkey | a record that holds the rest of a long subkey |
+//! | catalog | `12`, owner u8 | the libraries of functions of a database's tokens, or for `ff` of the cluster |
 //!
 //! A table of members ends with a [`guard`]. The records of members, overflow rows and tails may have chunks.
 //!
@@ -56,6 +58,8 @@ const MEMBER_INDEX: u8 = 14;
 const PAGE: u8 = 15;
 const OVERFLOW: u8 = 16;
 const TAIL: u8 = 17;
+const CATALOG: u8 = 18;
+const CATALOG_STAMP: u8 = b'f';
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
 const UPLOAD_COUNT: u8 = b'u';
@@ -91,6 +95,8 @@ pub const RECORDS: RowRange = (&[RECORD], &[RECORD + 1]);
 pub const UPLOADS: RowRange = (&[UPLOAD], &[UPLOAD + 1]);
 /// Markers for chunks and collection rows that no longer belong to a value.
 pub const GARBAGE_ROWS: RowRange = (&[GARBAGE], &[GARBAGE + 1]);
+/// Catalogs of libraries.
+pub const CATALOGS: RowRange = (&[CATALOG], &[CATALOG + 1]);
 
 /// Describes how the slot of a row is determined.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -164,9 +170,10 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 25] = [
+pub static ROW_KINDS: [RowKind; 27] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
+    RowKind { kept_on_clear: true, ..RowKind::group("catalog stamp", prefixed!(META, CATALOG_STAMP)) },
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
     RowKind { kept_on_clear: true, ..RowKind::group("lineage", prefixed!(META, LINEAGE_ROW[1])) },
     RowKind { local: true, ..RowKind::group("flush marker", prefixed!(META, FLUSH_ROW[1])) },
@@ -194,6 +201,7 @@ pub static ROW_KINDS: [RowKind; 25] = [
     RowKind::slotted("page", prefixed!(PAGE), SlotSource::RowKey),
     RowKind::data("overflow", prefixed!(OVERFLOW), SlotSource::RowKey),
     RowKind::data("subkey tail", prefixed!(TAIL), SlotSource::RowKey),
+    RowKind { migrates: true, kept_on_clear: true, ..RowKind::group("catalog", CATALOGS) },
 ];
 
 /// Selects kinds of rows, for example `|kind| kind.migrates`.
@@ -230,6 +238,11 @@ pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<(Vec<u8>, Vec<u8>
             ranges.extend(slots.spans().iter().map(|span| (first_row(span.first), first_row(span.last + 1))));
         } else if kind.range == RECORDS {
             ranges.extend(slots::databases_of(slots).into_iter().flat_map(database_ranges));
+        } else if kind.range == CATALOGS {
+            for database in slots::databases_of(slots) {
+                ranges.push((vec![CATALOG, database], vec![CATALOG, database + 1]));
+            }
+            ranges.push((catalog(None), CATALOGS.1.to_vec()));
         } else {
             ranges.push((kind.range.0.to_vec(), kind.range.1.to_vec()));
         }
@@ -539,6 +552,27 @@ pub fn session_ages_until(clock: u64) -> (Vec<u8>, Vec<u8>) {
     (vec![SESSION_AGE], upper_bound(SESSION_AGE, clock))
 }
 
+/// Returns the row of the libraries of a database's tokens, or of the cluster.
+pub fn catalog(database: Option<u8>) -> Vec<u8> {
+    vec![CATALOG, database.unwrap_or(DATABASE_COUNT)]
+}
+
+/// Returns the argument of [`catalog`], if `row` is a catalog.
+pub fn decode_catalog(row: &[u8]) -> Option<Option<u8>> {
+    let [CATALOG, owner] = *row else { return None };
+    Some((owner < DATABASE_COUNT).then_some(owner))
+}
+
+/// Returns whether `row` is a catalog that the owner of `slots` needs.
+pub fn is_catalog_for(row: &[u8], slots: &SlotSet) -> bool {
+    decode_catalog(row).is_some_and(|database| slots.overlaps(&slots::slots_in(database)))
+}
+
+/// Returns the row that identifies the contents of a [`catalog`].
+pub fn catalog_stamp(database: Option<u8>) -> [u8; 3] {
+    [META, CATALOG_STAMP, database.unwrap_or(DATABASE_COUNT)]
+}
+
 /// Returns the outbox row with sequence number `number`.
 pub fn outbox(number: u64) -> Vec<u8> {
     with_prefix(OUTBOX, &[&number.to_be_bytes()])
@@ -620,6 +654,7 @@ mod tests {
         let rows = [
             COUNTERS_ROW.to_vec(),
             TOPOLOGY_ROW.to_vec(),
+            catalog_stamp(None).to_vec(),
             key_count(259),
             LINEAGE_ROW.to_vec(),
             FLUSH_ROW.to_vec(),
@@ -643,6 +678,7 @@ mod tests {
             page(259, 1, 2).to_vec(),
             overflow(259, 1, 2).to_vec(),
             tail_of(&member(Space::Index, 259, 1, &[0; 2000])).unwrap().0,
+            catalog(Some(1)),
         ];
         assert_eq!(rows.len(), ROW_KINDS.len());
         for (row, kind) in rows.iter().zip(&ROW_KINDS) {
@@ -654,7 +690,7 @@ mod tests {
             };
             assert_eq!(slot_of(row), slot, "{}", kind.name);
         }
-        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[18])]);
+        assert_eq!(ranges(|kind| kind.migrates), [(&[2][..], &[6][..]), (&[7], &[8]), (&[13], &[19])]);
     }
 
     #[test]
@@ -663,8 +699,9 @@ mod tests {
         for moved in databases {
             let ranges = slot_ranges(|kind| kind.migrates, &slots::database_slots(moved));
             let is_read = |row: &Vec<u8>| ranges.iter().any(|(from, to)| (from..to).contains(&row));
-            assert!(is_read(&session(&[7; 16])));
+            assert!(is_read(&session(&[7; 16])) && is_read(&catalog(None)));
             for database in databases {
+                assert_eq!(is_read(&catalog(Some(database))), database == moved);
                 for name in [&b""[..], b"a", b"\xff\xff"] {
                     let key = slots::stored_key(database, name);
                     let slot = slots::slot(&key);

@@ -130,8 +130,8 @@ impl StateMachine for Keyspace {
             tenant: request.caller.tenant(),
             bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
                 + commands.clone().count() * size_of::<Command>(),
-            exclusive: commands.any(Command::is_exclusive),
-            runs_code: request.transactions.iter().any(Transaction::has_script),
+            exclusive: commands.clone().any(Command::is_exclusive),
+            runs_code: commands.any(|command| matches!(command, Command::Script(_) | Command::Function(_))),
             restricted: request.caller.is_restricted(),
             internal: request.transactions.first().is_some_and(execute::is_internal),
         }

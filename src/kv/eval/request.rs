@@ -102,7 +102,9 @@ pub(super) fn serialize_commands<S: Serializer>(
 ) -> Result<S::Ok, S::Error> {
     let mut sent = BTreeSet::new();
     serializer.collect_seq(commands.iter().map(|command| match command {
-        Command::Script(call) if commands.len() > 1 && !sent.insert(call.script().digest()) => {
+        Command::Script(call)
+            if commands.len() > 1 && call.script().is_some_and(|script| !sent.insert(script.digest())) =>
+        {
             Cow::Owned(Command::Script(Box::new(call.without_source())))
         }
         command => Cow::Borrowed(command),
@@ -117,9 +119,10 @@ fn deserialize_commands<'de, D: Deserializer<'de>>(
     if let [_, _, ..] = commands[..] {
         for command in &mut commands {
             let Command::Script(call) = command else { continue };
-            match received.get(call.script().digest()) {
+            let Some(own) = call.script() else { continue };
+            match received.get(own.digest()) {
                 Some(script) => call.restore_source(script),
-                None => drop(received.insert(call.script().digest().clone(), call.script().clone())),
+                None => drop(received.insert(own.digest().clone(), own.clone())),
             }
         }
     }
@@ -234,9 +237,9 @@ impl Transaction {
         self.commands.first().map_or(0, Command::fingerprint)
     }
 
-    /// Returns whether any command runs a script.
+    /// Returns whether any command runs a script or a function.
     pub fn has_script(&self) -> bool {
-        self.scripts().next().is_some()
+        self.commands.iter().any(|command| matches!(command, Command::Script(_)))
     }
 
     /// Returns whether the transaction may publish messages.

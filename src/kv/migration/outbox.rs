@@ -19,6 +19,12 @@ pub fn record_changes(txn: &mut Txn<'_>) -> Result<(), Failure> {
     }
     let mut rows = txn.take_written_rows();
     rows.retain(|row| {
+        if keys::decode_catalog(row).is_some() {
+            return txn
+                .migrations()
+                .active_outgoing()
+                .is_some_and(|out| keys::is_catalog_for(row, &out.slots));
+        }
         keys::kind_of(row).is_some_and(|kind| kind.migrates)
             && keys::slot_of(row).map_or_else(
                 || txn.touched_migrating_slot(),

@@ -4,6 +4,7 @@
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::model::Failure;
+use crate::kv::model::libraries::{self, Catalog};
 use crate::kv::txn::Txn;
 use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
 use crate::kv::txn::clients::sessions::{self, Session};
@@ -18,6 +19,9 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
         return record::decode_meta(value).is_ok_and(|(meta, offset)| {
             !meta.indirect && record::verify_checksum(value, &meta, offset).is_ok()
         });
+    }
+    if keys::decode_catalog(row).is_some() {
+        return postcard::from_bytes::<Catalog>(value).is_ok();
     }
     match keys::decode_session(row) {
         None if keys::is_part_of_collection(row) => true,
@@ -45,6 +49,13 @@ impl Txn<'_> {
     ) -> Result<(), Failure> {
         if let Some(session) = keys::decode_session(row) {
             return sessions::import(self, &session, value);
+        }
+        if let Some(database) = keys::decode_catalog(row) {
+            let own = self.catalog(database.into())?;
+            let imported: Catalog = libraries::decode(&value.0)?;
+            // Even this group's own copy is written again, because its archive may begin with this migration.
+            return self
+                .put_catalog(database.into(), if own.version > imported.version { &own } else { &imported });
         }
         // Scans rely on a guard that is stored no later than the members of its table.
         if let Some((space, slot, id)) = keys::decode_member(row)

@@ -5,7 +5,7 @@
 use super::outbox::record_changes;
 use super::rows;
 use super::transfer::{MigratedRow, resume_after};
-use crate::api::slots::{SlotTable, database_slots};
+use crate::api::slots::{SlotTable, database_slots, databases_of};
 use crate::api::{DatabasePolicy, MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
@@ -142,6 +142,7 @@ pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
                     txn.set_policy(*database, *policy);
                 }
             }
+            txn.empty_dropped_catalogs()?;
             txn.push_instruction(Instruction::ContinueCleanup);
         }
     }
@@ -212,6 +213,7 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     let to = out.to;
     schedule_purge(migrations, &slots);
     update_slots(txn, |table| table.unassign(&slots))?;
+    txn.release_catalogs(&databases_of(&slots))?;
     txn.push_instruction(Instruction::Handover { moved: slots, owned: txn.slots().assigned_slots() });
     txn.push_instruction(Instruction::Released {
         migration: id,
@@ -292,8 +294,10 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
 /// Returns `true` if the row is intact and may be part of a migration of `slots`.
 fn is_valid(slots: &SlotSet, migrated: &MigratedRow) -> bool {
     let MigratedRow { row, value } = migrated;
-    let belongs =
-        keys::slot_of(row).map_or_else(|| keys::decode_session(row).is_some(), |slot| slots.contains(slot));
+    let belongs = keys::slot_of(row).map_or_else(
+        || keys::decode_session(row).is_some() || keys::is_catalog_for(row, slots),
+        |slot| slots.contains(slot),
+    );
     belongs
         && keys::kind_of(row).is_some_and(|kind| kind.migrates)
         && value.as_ref().is_none_or(|value| rows::is_valid(row, value))
@@ -384,6 +388,7 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
 
 fn update_slots(txn: &mut Txn<'_>, update: impl FnOnce(&mut SlotTable)) -> Result<(), Failure> {
     update(txn.slots_mut());
+    txn.empty_dropped_catalogs()?;
     if !txn.slots().is_whole(0) {
         txn.control_mut().whole_uses.clear();
     }

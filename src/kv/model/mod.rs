@@ -10,6 +10,7 @@ pub mod entry;
 mod failure;
 pub mod glob;
 mod key;
+pub mod libraries;
 mod limits;
 mod lock;
 mod message;

@@ -62,6 +62,42 @@ pub fn read_payload<E: From<DecodeError>>(
     read_value(&mut body, (dialect, value_type), max_item_bytes, spool, sink)
 }
 
+/// Returns the payload of `FUNCTION DUMP` for libraries with these sources.
+pub fn dump_libraries<'a>(sources: impl IntoIterator<Item = &'a [u8]>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    for source in sources {
+        write_library(&mut payload, source).expect("writing to a vector cannot fail");
+    }
+    seal_payload(&mut payload);
+    payload
+}
+
+/// Returns the sources in what [`verify_payload`] has returned, or `None` if they exceed `max_bytes` or `max_count`.
+pub fn read_libraries(
+    mut body: &[u8],
+    mut max_bytes: usize,
+    max_count: usize,
+) -> Result<Option<Vec<Vec<u8>>>, DecodeError> {
+    let mut sources = Vec::new();
+    while !body.is_empty() {
+        ensure(body.byte()? == FUNCTION, "given type is not a function")?;
+        let mut text = body.text()?;
+        if text.len > max_bytes as u64 || sources.len() == max_count {
+            return Ok(None);
+        }
+        let mut source = vec![0; text.len as usize];
+        text.read_exact(&mut source)?;
+        max_bytes -= source.len();
+        sources.push(source);
+    }
+    Ok(Some(sources))
+}
+
+fn write_library(out: &mut dyn Write, source: &[u8]) -> io::Result<()> {
+    out.write_all(&[FUNCTION])?;
+    write_string(out, source)
+}
+
 /// A reader or a writer that computes the checksum of what passes through it.
 struct Checksummed<T> {
     inner: T,
@@ -90,8 +126,8 @@ pub struct KeyHeader {
 pub enum Record {
     /// A key, whose value must be read next.
     Key(KeyHeader),
-    /// A library of functions, which has been skipped. Holds the first line of its source.
-    Functions(String),
+    /// The source of a library of functions, or `None` if it is far too long.
+    Library(Option<Vec<u8>>),
     /// The settings of the module with this name, which have been skipped.
     ModuleData(String),
     /// The name and the value of a property of the file, such as `aof-base`.
@@ -149,11 +185,7 @@ impl<R: Read> FileReader<R> {
                     let value = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
                     return Ok(Some(Record::Property(name, value)));
                 }
-                FUNCTION => {
-                    let source = input.string(super::MAX_NAME_BYTES)?.unwrap_or_default();
-                    let shebang = source.split(|byte| *byte == b'\n').next().unwrap_or_default();
-                    return Ok(Some(Record::Functions(crate::encoding::text::excerpt(shebang))));
-                }
+                FUNCTION => return Ok(Some(Record::Library(input.string(super::MAX_NAME_BYTES)?))),
                 MODULE_DATA => {
                     let name = module_name(input.length()?);
                     skip_module_data(input)?;
@@ -217,6 +249,11 @@ impl FileWriter {
     /// Returns the writer through which values must reach `out`.
     pub fn through<'a>(&'a mut self, out: &'a mut dyn Write) -> impl Write + 'a {
         Output(self, out)
+    }
+
+    /// Writes a library of functions, before or between keys.
+    pub fn write_library(&mut self, out: &mut dyn Write, source: &[u8]) -> io::Result<()> {
+        write_library(&mut self.through(out), source)
     }
 
     /// Writes what precedes a value of `value_type`.

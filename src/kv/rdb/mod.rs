@@ -19,7 +19,10 @@ mod stream;
 mod tests;
 
 pub use encode::{Encoder, type_of};
-pub use file::{FileReader, FileWriter, KeyHeader, Record, read_payload, seal_payload, verify_payload};
+pub use file::{
+    FileReader, FileWriter, KeyHeader, Record, dump_libraries, read_libraries, read_payload, seal_payload,
+    verify_payload,
+};
 pub use part::{Part, Sink};
 
 use std::fmt;

@@ -26,11 +26,12 @@ pub(super) struct Calls<'a, 't> {
 impl<'a, 't> Calls<'a, 't> {
     pub(super) fn new(
         script: &'a ScriptCommand,
+        read_only: bool,
         handler: ScriptHandler,
         context: &'a Context,
         txn: &'a mut Txn<'t>,
     ) -> Calls<'a, 't> {
-        let scope = ScriptScope { database: script.database, read_only: script.read_only };
+        let scope = ScriptScope { database: script.database, read_only };
         Calls { script, handler, context, txn, scope, failure: None, limit_error: None }
     }
 

@@ -1,4 +1,4 @@
-//! Lua scripts (`EVAL`), which run on [Luau](https://luau.org).
+//! Lua scripts (`EVAL`) and functions (`FCALL`), which run on [Luau](https://luau.org).
 //!
 //! A script is a command like any other: the leader evaluates it on a [`Txn`], and only its effects are replicated.
 //! A read-only script runs on a snapshot. Any other script holds up the group's writes, and a thread cannot be killed,
@@ -10,7 +10,8 @@
 //!   deadline themselves.
 //! - The [`compiler`] cannot be interrupted, so it runs in a child process.
 //!
-//! Each tenant has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only.
+//! Each tenant has its own virtual machine ([`engine`]), in which everything that outlives a call is read-only, except
+//! for the local variables of a library.
 //!
 //! A script that raises an error keeps its earlier writes, as in Redis. A script that exceeds a limit or accesses a
 //! forbidden key aborts its transaction, and `pcall` cannot catch the abort.
@@ -20,12 +21,16 @@ mod calls;
 mod compiler;
 mod convert;
 mod engine;
+mod header;
 mod library;
 mod meter;
 mod scalars;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
+pub use engine::functions::functions_of;
+pub use header::library_name;
 
+use super::model::libraries::LibraryOwner;
 use super::model::{CommandError, CommandErrorKind, Failure, Key, Keys, Reply};
 use super::txn::Txn;
 use crate::access::Tenant;
@@ -38,6 +43,8 @@ use sha1::{Digest as _, Sha1};
 
 /// Maximum length of a script in bytes.
 const MAX_SOURCE_BYTES: usize = 256 << 10;
+/// What precedes the line number in an error of the compiler.
+const SCRIPT_REJECTED: &str = "Error compiling script (new function): user_script";
 
 /// The error returned by a node that was started with `--no-scripts`.
 pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are disabled by --no-scripts")
@@ -93,7 +100,7 @@ impl Script {
     pub fn compile(&self, tenant: Tenant) -> Result<Option<CommandError>, Error> {
         match compiler::precompile(self, tenant) {
             Ok(_) => Ok(None),
-            Err(CompileError::Rejected(rejection)) => Ok(Some(rejection.into())),
+            Err(CompileError::Rejected(rejection)) => Ok(Some(rejection.into_error(SCRIPT_REJECTED))),
             Err(CompileError::Unfinished(reason)) => Err(reason.into()),
         }
     }
@@ -146,10 +153,24 @@ fn sha1_hex(bytes: &[u8]) -> String {
     digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
 }
 
-/// One execution of a script.
+/// What a [`ScriptCommand`] runs.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Program {
+    Script(Script),
+    /// The function with this name, in the libraries that the group has for the caller.
+    Function(Blob),
+}
+
+impl From<Script> for Program {
+    fn from(script: Script) -> Program {
+        Program::Script(script)
+    }
+}
+
+/// One execution of a script or a function.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ScriptCommand {
-    script: Script,
+    program: Program,
     database: u8,
     /// `KEYS`.
     key_names: Vec<Blob>,
@@ -162,9 +183,9 @@ pub struct ScriptCommand {
 }
 
 impl ScriptCommand {
-    /// Creates a call of `script` in `database`. The script may also use keys that are not in `key_names`.
+    /// Creates a call of `program` in `database`. It may also use keys that are not in `key_names`.
     pub fn new(
-        script: Script,
+        program: impl Into<Program>,
         database: u8,
         key_names: Vec<Blob>,
         arguments: Vec<Blob>,
@@ -176,22 +197,31 @@ impl ScriptCommand {
             .filter(|name| !name.is_empty())
             .filter_map(|name| Key::new(database, name.clone()).ok())
             .collect();
-        let read_only = read_only || script.no_writes;
-        ScriptCommand { script, database, key_names, keys, arguments, read_only }
+        let program = program.into();
+        let read_only = read_only || matches!(&program, Program::Script(script) if script.no_writes);
+        ScriptCommand { program, database, key_names, keys, arguments, read_only }
     }
 
-    pub(super) fn script(&self) -> &Script {
-        &self.script
+    /// Returns the script, unless this calls a function.
+    pub(super) fn script(&self) -> Option<&Script> {
+        match &self.program {
+            Program::Script(script) => Some(script),
+            Program::Function(_) => None,
+        }
     }
 
     /// Returns a copy of this call without the text of its script.
     pub(super) fn without_source(&self) -> ScriptCommand {
-        ScriptCommand { script: Script { source: Blob::default(), ..self.script.clone() }, ..self.clone() }
+        let mut call = self.clone();
+        if let Program::Script(script) = &mut call.program {
+            script.source = Blob::default();
+        }
+        call
     }
 
     /// Reverses [`ScriptCommand::without_source`], given another call of the same script.
     pub(super) fn restore_source(&mut self, script: &Script) {
-        self.script.source = script.source.clone();
+        self.program = Program::Script(script.clone());
     }
 
     pub(super) fn keys(&self) -> Keys<'_> {
@@ -215,6 +245,9 @@ impl ScriptCommand {
         }
         if let Some(slot) = self.database_slot().filter(|slot| txn.slots().owner(*slot).is_none()) {
             return Err(Failure::NotOwner(slot));
+        }
+        if self.keys.is_empty() && self.script().is_none() {
+            txn.check_serves_libraries(LibraryOwner::of(txn.caller()))?;
         }
         txn.inlines_values = true;
         let result = engine::run(self, handler, txn);

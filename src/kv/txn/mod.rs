@@ -3,12 +3,13 @@
 //! A [`Txn`] reads the `published` state, writes to an `overlay`, and charges its work to a `budget` from the `config`.
 //! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and [`reclaim`]
 //! deletes rows in the background. [`clients`] is what a group remembers between requests, and [`verify`] checks the rows.
-//! `policies` enforces the size limits of databases.
+//! `policies` enforces the size limits of databases, and `libraries` stores the libraries of functions.
 
 mod budget;
 pub mod clients;
 pub mod collection;
 mod config;
+mod libraries;
 mod overlay;
 mod policies;
 mod published;

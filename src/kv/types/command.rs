@@ -1,6 +1,7 @@
 //! The command type, which dispatches to the data types in [`crate::kv::types`].
 
 use super::bitmap::BitmapCommand;
+use super::function::FunctionCommand;
 use super::geo::GeoCommand;
 use super::hash::HashCommand;
 use super::hyperloglog::HyperLogLogCommand;
@@ -36,7 +37,7 @@ pub enum Command {
     Key(KeyCommand),
     /// A step of a chunked upload.
     Upload(UploadCommand),
-    /// A Lua script.
+    /// A call of a Lua script or function.
     Script(Box<crate::kv::script::ScriptCommand>),
     /// A command that is addressed to a group rather than to keys.
     Keyspace(KeyspaceCommand),
@@ -49,6 +50,8 @@ pub enum Command {
     /// Asks what has become of a request that got no reply. See [`receipts`].
     Resolve(ReceiptId),
     Lock(Box<LockCommand>),
+    /// A command on libraries of functions.
+    Function(Box<FunctionCommand>),
 }
 
 impl Command {
@@ -71,24 +74,26 @@ impl Command {
             | Command::Internal(_)
             | Command::Publish(_)
             | Command::Resolve(_)
+            | Command::Function(_)
             | Command::Lock(_) => Keys::new(),
         }
     }
 
-    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script or a
-    /// lock, the slot of its database.
+    /// Returns the slots that determine which group runs the command: the slot of each key and, for a script, a
+    /// library or a lock, the slot of its database.
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let database = match self {
             Command::Script(script) => script.database_slot(),
             Command::Lock(lock) => Some(lock.slot()),
+            Command::Function(command) => command.slot(),
             _ => None,
         };
         self.keys().into_iter().map(Key::slot).chain(database)
     }
 
-    /// Returns the script that the command runs, if any.
+    /// Returns the script that the command carries, if any. A call of a function has none.
     pub fn script(&self) -> Option<&Script> {
-        if let Command::Script(command) = self { Some(command.script()) } else { None }
+        if let Command::Script(command) = self { command.script() } else { None }
     }
 
     /// Whether the command never writes.
@@ -108,6 +113,7 @@ impl Command {
             Command::Keyspace(command) => command.is_read(),
             Command::Script(command) => command.is_read(),
             Command::Lock(command) => command.is_read(),
+            Command::Function(command) => command.is_read(),
             Command::Internal(_) | Command::Publish(_) | Command::Resolve(_) => false,
         }
     }
@@ -128,6 +134,7 @@ impl Command {
             | Command::Key(_)
             | Command::Upload(_)
             | Command::Script(_)
+            | Command::Function(_)
             | Command::HyperLogLog(_)
             | Command::Geo(_)
             | Command::Publish(_)
@@ -231,6 +238,7 @@ impl Command {
             Command::Internal(command) => command.execute(txn),
             Command::Publish(message) => txn.publish(message).map(|()| Reply::Integer(0)),
             Command::Lock(command) => command.execute(txn),
+            Command::Function(command) => command.execute(txn),
             Command::Resolve(id) => receipts::resolve(txn, *id),
         }
     }
@@ -261,6 +269,12 @@ impl_from!(
     Keyspace(KeyspaceCommand),
     Internal(InternalCommand)
 );
+
+impl From<FunctionCommand> for Command {
+    fn from(command: FunctionCommand) -> Command {
+        Command::Function(Box::new(command))
+    }
+}
 
 impl From<Set> for Command {
     fn from(set: Set) -> Command {

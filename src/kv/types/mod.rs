@@ -8,6 +8,7 @@ pub(crate) mod args;
 pub mod bitmap;
 pub mod command;
 pub mod export;
+pub mod function;
 pub mod geo;
 pub mod hash;
 pub mod hyperloglog;

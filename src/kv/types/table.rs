@@ -38,6 +38,8 @@ pub(crate) const NOSCRIPT_COMMANDS: &[(&str, i64)] = &[
     ("evalsha", -3),
     ("evalsha_ro", -3),
     ("exec", 1),
+    ("fcall", -3),
+    ("fcall_ro", -3),
     ("function", -2),
     ("hello", -1),
     ("latency", -2),

@@ -372,7 +372,7 @@ async fn execute_queued(
     mut transaction: Transaction,
 ) -> Result<(ExecReplies, Result<Outcome>)> {
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
-    let is_data = |spec: &Spec| matches!(spec.handler, Handler::Data(_));
+    let is_data = |spec: &Spec| matches!(spec.handler, Handler::Data(_) | Handler::Libraries);
     // Commands such as `SCRIPT LOAD` and `CLIENT KILL` take effect before the commit, and cannot be undone. A change to a
     // watched key also takes precedence over the error below, so that the client retries as usual.
     if queued.iter().any(|(spec, _)| is_keyspace(spec) || spec.has_subcommands && !is_data(spec))
@@ -408,6 +408,13 @@ async fn execute_queued(
                     let script = command.script().filter(|script| !scripts.contains(script.digest()));
                     reply_bytes += script.map_or(0, |script| script.size());
                     scripts.extend(script.map(|script| script.digest().clone()));
+                    transaction.commands.push(command);
+                    None
+                }
+                Err(error) => Some(Reply::Error(error)),
+            },
+            Handler::Libraries => match commands::parse_function(session, &session.args(&arguments)) {
+                Ok(command) => {
                     transaction.commands.push(command);
                     None
                 }
@@ -462,7 +469,7 @@ async fn submit(session: &Session, transaction: Transaction) -> Result<Outcome> 
     if transaction.preconditions.is_empty() && transaction.commands.is_empty() {
         return Ok(Outcome::Executed(Default::default()));
     }
-    session.node.router.execute(caller_of(session)?, transaction, session.options()).await
+    session.node.router.execute_with_libraries(caller_of(session)?, transaction, session.options()).await
 }
 
 fn caller_of(session: &Session) -> Result<&Caller> {

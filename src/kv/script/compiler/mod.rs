@@ -3,7 +3,8 @@
 //!
 //! Luau's compiler is not safe for hostile input: a short script can overflow its stack, or keep it running and
 //! allocating. A node therefore runs it in a [`child`] process. The router does that before it submits a script, and
-//! leaves the result in a cache, so that the replica's thread does not have to wait.
+//! leaves the result in a cache, so that the replica's thread does not have to wait. A library is known only during
+//! evaluation, so the transaction that first needs it compiles it, on the thread for long transactions.
 
 mod child;
 
@@ -115,14 +116,19 @@ impl From<Unfinished> for Error {
     }
 }
 
-impl From<Rejection> for CommandError {
-    fn from(rejection: Rejection) -> CommandError {
-        const CONTEXT: &str = "Error compiling script (new function): user_script";
-        match rejection {
-            Rejection::Syntax(message) => format!("ERR {CONTEXT}:{message}").into(),
-            Rejection::Limit(message) => CommandError::limit(format_args!("{CONTEXT}:1: {message}")),
+impl Rejection {
+    /// Returns the error for the client. `context` precedes the line number.
+    pub fn into_error(self, context: &str) -> CommandError {
+        match self {
+            Rejection::Syntax(message) => format!("ERR {context}:{message}").into(),
+            Rejection::Limit(message) => CommandError::limit(format_args!("{context}:1: {message}")),
         }
     }
+}
+
+/// Keeps the result of compiling `script` for the tenant's next calls.
+pub fn remember(script: &Script, tenant: Tenant, compiled: &Compiled) {
+    CACHE.insert((tenant, script.digest.clone()), compiled.clone());
 }
 
 /// Returns the result of the last [`precompile`], unless it has been evicted.
@@ -139,7 +145,7 @@ pub fn settled(script: &Script, tenant: Tenant) -> Option<Compiled> {
 pub fn precompile(script: &Script, tenant: Tenant) -> Compiled {
     settled(script, tenant).unwrap_or_else(|| {
         let compiled = child::compile(script.code(), TIMEOUT);
-        CACHE.insert((tenant, script.digest.clone()), compiled.clone());
+        remember(script, tenant, &compiled);
         compiled
     })
 }

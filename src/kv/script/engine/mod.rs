@@ -1,22 +1,26 @@
 //! The virtual machines, one per tenant, and the scripts that are loaded into them.
 
+pub(super) mod functions;
+
+use self::functions::Libraries;
 use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
 use super::meter::Stopped;
-use super::{Script, ScriptCommand, ScriptDigest, convert, scalars};
+use super::{Program, SCRIPT_REJECTED, Script, ScriptCommand, ScriptDigest, convert, scalars};
 use crate::access::Tenant;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{CommandError, Failure, Reply};
 use crate::kv::txn::{ScriptHandler, Txn};
+use bytes::Bytes;
 use foldhash::HashMap;
-use mlua::{Function, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use mlua::{Function, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// Larger bytecode is loaded only when the transaction has the full budget.
-const LIGHT_BYTECODE_BYTES: usize = 256 << 10;
+/// A reduced budget loads bytecode of at most this fraction of its memory, because loading has no checkpoint.
+const BYTECODE_FRACTION: u64 = 16;
 /// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
 const MAX_LOADED_SCRIPTS: usize = 1024;
 const MAX_LOADED_BYTES: usize = 2 << 20;
@@ -38,16 +42,29 @@ pub(super) fn run(
     handler: ScriptHandler,
     txn: &mut Txn<'_>,
 ) -> Result<Reply, Failure> {
+    with_engine(txn, |engine, txn| match &command.program {
+        Program::Script(script) => engine.run_script(script, command, handler, txn),
+        Program::Function(name) => engine.run_function(name, command, handler, txn),
+    })
+}
+
+/// Calls `action` with the virtual machine of the caller's tenant, under the limits of `txn`.
+fn with_engine<T>(
+    txn: &mut Txn<'_>,
+    action: impl FnOnce(&mut Engine, &mut Txn<'_>) -> Result<T, Failure>,
+) -> Result<T, Failure> {
     let tenant = txn.caller().tenant();
     let idle = IDLE.with_borrow_mut(|idle| {
         idle.iter().rposition(|engine| engine.context.tenant == tenant).map(|index| idle.remove(index))
     });
     let mut engine = idle.map_or_else(|| Engine::new(tenant), Ok).map_err(|error| internal(&error))?;
-    let result = engine.run(command, handler, txn);
-    if engine.lua.used_memory() <= MAX_IDLE_BYTES {
+    engine.start(txn).map_err(|error| internal(&error))?;
+    let result = action(&mut engine, txn);
+    txn.budget.limit_remaining_us(engine.context.meter.remaining_us());
+    if engine.size() <= MAX_IDLE_BYTES {
         IDLE.with_borrow_mut(|idle| {
             idle.push(engine);
-            while idle.iter().map(|engine| engine.lua.used_memory()).sum::<usize>() > MAX_TOTAL_IDLE_BYTES {
+            while idle.iter().map(Engine::size).sum::<usize>() > MAX_TOTAL_IDLE_BYTES {
                 idle.remove(0);
             }
         });
@@ -58,6 +75,9 @@ pub(super) fn run(
 struct Engine {
     /// The Lua function that runs a script, defined at the end of `library/prelude.lua`.
     runner: Function,
+    /// The Lua function that runs the body of a library.
+    register: Function,
+    libraries: Libraries,
     globals: Table,
     loaded: HashMap<ScriptDigest, Function>,
     loaded_bytes: usize,
@@ -69,11 +89,13 @@ impl Engine {
     fn new(tenant: Tenant) -> mlua::Result<Engine> {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         let context = Rc::new(Context::new(tenant));
-        let runner = library::install(&lua, &context)?;
+        let (runner, register) = library::install(&lua, &context)?;
         let shared = Rc::clone(&context);
         lua.set_interrupt(move |_| shared.meter.check().map(|()| VmState::Continue));
         Ok(Engine {
             runner,
+            register,
+            libraries: Libraries::default(),
             globals: lua.globals(),
             loaded: HashMap::default(),
             loaded_bytes: 0,
@@ -82,13 +104,14 @@ impl Engine {
         })
     }
 
-    fn run(
-        &mut self,
-        command: &ScriptCommand,
-        handler: ScriptHandler,
-        txn: &mut Txn<'_>,
-    ) -> Result<Reply, Failure> {
-        let context = Rc::clone(&self.context);
+    /// Returns the memory in use, in bytes.
+    fn size(&self) -> usize {
+        self.lua.used_memory() + self.libraries.size()
+    }
+
+    /// Resets the state of the previous call, and sets the limits.
+    fn start(&self, txn: &Txn<'_>) -> mlua::Result<()> {
+        let context = &self.context;
         context.reset(txn.random());
         context.isolates_compiler.set(txn.config().scripts.isolates_compiler);
         context.has_full_budget.set(!txn.budget.is_reduced());
@@ -100,17 +123,37 @@ impl Engine {
         let memory = txn.budget.limits().script_bytes as usize;
         context.max_string_bytes.set(txn.config().limits_of(txn.caller()).script_bytes as usize / 4);
         context.low_memory_mark.set(self.lua.used_memory() + memory / 2);
-        self.lua.set_memory_limit(self.lua.used_memory() + memory).map_err(|error| internal(&error))?;
+        self.lua.set_memory_limit(self.lua.used_memory() + memory).map(drop)
+    }
 
-        let function = self.load(&command.script, txn)?;
-        let mut calls = Calls::new(command, handler, &context, txn);
-        let result = function.and_then(|function| self.call(function, command, &mut calls));
+    fn run_script(
+        &mut self,
+        script: &Script,
+        command: &ScriptCommand,
+        handler: ScriptHandler,
+        txn: &mut Txn<'_>,
+    ) -> Result<Reply, Failure> {
+        let function = self.load(script, txn)?;
+        let mut calls = Calls::new(command, command.read_only, handler, &self.context, txn);
+        let result = function.and_then(|function| {
+            self.with_arguments(command, |keys, arguments| self.set_globals(Some(keys), Some(arguments)))?;
+            self.call(&function, (), (&script.digest, library::SCRIPT_NAME), &mut calls)
+        });
         let failure = calls.into_failure();
-        txn.budget.limit_remaining_us(context.meter.remaining_us());
-        match (failure, context.meter.stopped(), result) {
+        self.conclude(result, failure, txn)
+    }
+
+    /// Returns `result`, unless a command has failed with `failure` or a limit was exceeded.
+    fn conclude<T>(
+        &self,
+        result: mlua::Result<T>,
+        failure: Option<Failure>,
+        txn: &Txn<'_>,
+    ) -> Result<T, Failure> {
+        match (failure, self.context.meter.stopped(), result) {
             (Some(failure), _, _) => Err(failure),
             (None, Some(reason), _) => Err(exceeded(reason, txn)),
-            (None, None, Ok(reply)) => Ok(reply),
+            (None, None, Ok(value)) => Ok(value),
             (None, None, Err(error)) if library::is_out_of_memory(&error) => {
                 Err(exceeded(Stopped::Memory, txn))
             }
@@ -124,23 +167,7 @@ impl Engine {
         if let Some(function) = self.loaded.get(&script.digest) {
             return Ok(Ok(function.clone()));
         }
-        let compiled = match compiler::cached(script, self.context.tenant) {
-            Some(compiled) => compiled,
-            None => {
-                // On a node, this means that the result was evicted after the router had compiled the script.
-                if txn.config().scripts.isolates_compiler {
-                    txn.require_full_budget()?;
-                }
-                self.context.compile(script.code())
-            }
-        };
-        let bytecode = compiled.map_err(|error| match error {
-            CompileError::Rejected(rejection) => CommandError::from(rejection).into(),
-            CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
-        })?;
-        if bytecode.len() > LIGHT_BYTECODE_BYTES {
-            txn.require_full_budget()?;
-        }
+        let bytecode = self.bytecode(script, SCRIPT_REJECTED, txn)?;
         if self.loaded.len() >= MAX_LOADED_SCRIPTS || self.loaded_bytes + script.size() > MAX_LOADED_BYTES {
             self.loaded.clear();
             self.loaded_bytes = 0;
@@ -151,21 +178,44 @@ impl Engine {
         }))
     }
 
+    /// Returns the bytecode of a script or a library. `context` begins the message of a syntax error.
+    fn bytecode(&self, script: &Script, context: &str, txn: &Txn<'_>) -> Result<Bytes, Failure> {
+        let compiled = match compiler::cached(script, self.context.tenant) {
+            Some(compiled) => compiled,
+            None if txn.config().scripts.isolates_compiler => {
+                // A reduced budget is too short to wait for another process.
+                txn.require_full_budget()?;
+                let compiled = self.context.compile(script.code());
+                if compiled.is_ok() {
+                    compiler::remember(script, self.context.tenant, &compiled);
+                }
+                compiled
+            }
+            None => self.context.compile(script.code()),
+        };
+        let bytecode = compiled.map_err(|error| match error {
+            CompileError::Rejected(rejection) => rejection.into_error(context).into(),
+            CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
+        })?;
+        if bytecode.len() as u64 > txn.budget.limits().script_bytes / BYTECODE_FRACTION {
+            txn.require_full_budget()?;
+        }
+        Ok(bytecode)
+    }
+
+    /// Calls `function`. An error that it raises mentions `name` and `chunk`.
     fn call(
         &self,
-        function: Function,
-        command: &ScriptCommand,
+        function: &Function,
+        arguments: impl IntoLuaMulti,
+        (name, chunk): (&str, &str),
         calls: &mut Calls<'_, '_>,
     ) -> mlua::Result<Reply> {
-        let keys = &command.key_names;
-        let arguments = &command.arguments;
-        let bytes = keys.iter().chain(arguments).map(|string| string.len() + 1).sum();
-        self.context.convert(&self.lua, bytes, || self.set_arguments(keys, arguments))?;
         let (succeeded, value, message, line): (bool, Value, Value, Option<u32>) =
             self.lua.scope(|scope| {
                 let execute =
                     scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
-                self.runner.call((function, execute))
+                self.runner.call((function, execute, arguments))
             })?;
         let kind = calls.kind_of(&value);
         if succeeded {
@@ -178,22 +228,34 @@ impl Engine {
             }
             return Ok(reply);
         }
-        let message = message.as_string().map(|message| scalars::text(&message.as_bytes(), MAX_ERROR_BYTES));
-        let message = message.unwrap_or_default();
-        let digest = &command.script.digest;
-        let error = format!("{message} script: {digest}, on @user_script:{}.", line.unwrap_or(1));
+        let chunk = chunk.trim_start_matches('=');
+        let error = format!("{} script: {name}, on @{chunk}:{}.", error_text(&message), line.unwrap_or(1));
         calls.charge_reply(error.len())?;
         Ok(Reply::Error(CommandError::from(error).with_kind(kind)))
     }
 
-    /// Replaces `KEYS` and `ARGV`, the only global tables that a script can modify.
-    fn set_arguments(&self, keys: &[Blob], arguments: &[Blob]) -> mlua::Result<()> {
-        for (name, strings) in [("KEYS", keys), ("ARGV", arguments)] {
+    /// Passes tables of the keys and the arguments of `command` to `action`, which must not run Lua code.
+    fn with_arguments<T>(
+        &self,
+        command: &ScriptCommand,
+        action: impl FnOnce(Table, Table) -> mlua::Result<T>,
+    ) -> mlua::Result<T> {
+        let to_table = |strings: &[Blob]| -> mlua::Result<Table> {
             let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
             for (index, string) in strings.iter().enumerate() {
                 self.context.meter.check()?;
                 table.raw_seti(index + 1, self.lua.create_string(string)?)?;
             }
+            Ok(table)
+        };
+        let ScriptCommand { key_names, arguments, .. } = command;
+        let bytes = key_names.iter().chain(arguments).map(|string| string.len() + 1).sum();
+        self.context.convert(&self.lua, bytes, || action(to_table(key_names)?, to_table(arguments)?))
+    }
+
+    /// Replaces or removes `KEYS` and `ARGV`, the only global tables that a script can modify.
+    fn set_globals(&self, keys: Option<Table>, arguments: Option<Table>) -> mlua::Result<()> {
+        for (name, table) in [("KEYS", keys), ("ARGV", arguments)] {
             self.globals.set_readonly(false);
             let stored = self.globals.raw_set(name, table);
             self.globals.set_readonly(true);
@@ -201,6 +263,10 @@ impl Engine {
         }
         Ok(())
     }
+}
+
+fn error_text(message: &Value) -> String {
+    message.as_string().map(|message| scalars::text(&message.as_bytes(), MAX_ERROR_BYTES)).unwrap_or_default()
 }
 
 /// Returns the failure to report for a script that has exceeded a limit.

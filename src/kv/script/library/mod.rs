@@ -10,6 +10,7 @@ use super::compiler::{self, CompileError, Compiled, Rejection};
 use super::meter::{Meter, Stopped};
 use super::{MAX_SOURCE_BYTES, scalars, sha1_hex};
 use crate::access::Tenant;
+use crate::kv::model::libraries::FUNCTION_FLAGS;
 use mlua::chunk::ChunkMode;
 use mlua::{FromLuaMulti, Function, IntoLuaMulti, Lua, LuaString, Table, Value, Variadic};
 use std::cell::Cell;
@@ -17,6 +18,7 @@ use std::rc::Rc;
 
 /// The name of a script in error messages. The `=` makes Luau use it verbatim.
 pub(super) const SCRIPT_NAME: &str = "=user_script";
+pub(super) const LIBRARY_NAME: &str = "=user_function";
 /// Maximum nesting depth of encoded and decoded values. Encoding and decoding are recursive.
 const MAX_DEPTH: usize = 128;
 /// Maximum number of values that a function can return, as in Lua 5.1.
@@ -140,8 +142,8 @@ impl Module<'_> {
     }
 }
 
-/// Replaces the globals of `lua` with the sandbox, and returns the function that runs a script.
-pub(super) fn install(lua: &Lua, context: &Rc<Context>) -> mlua::Result<Function> {
+/// Replaces the globals of `lua` with the sandbox, and returns the functions `run` and `register` of the prelude.
+pub(super) fn install(lua: &Lua, context: &Rc<Context>) -> mlua::Result<(Function, Function)> {
     let build = |define: fn(&Module<'_>) -> mlua::Result<()>| {
         let module = Module { lua, context, table: lua.create_table()? };
         define(&module).map(|()| module.table)
@@ -153,6 +155,7 @@ pub(super) fn install(lua: &Lua, context: &Rc<Context>) -> mlua::Result<Function
         build(cjson::define)?,
         build(cmsgpack::define)?,
         build(structs::define)?,
+        lua.create_table_from(FUNCTION_FLAGS.into_iter().enumerate().map(|(bit, flag)| (flag, 1 << bit)))?,
     ))
 }
 
@@ -225,7 +228,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         let line_at = |level| {
             lua.inspect_stack(level, |frame| {
                 let line = frame.current_line()?;
-                if frame.source().source.as_deref() == Some(SCRIPT_NAME) { Some(line) } else { None }
+                matches!(frame.source().source.as_deref(), Some(SCRIPT_NAME | LIBRARY_NAME)).then_some(line)
             })
         };
         Ok((0..16).map_while(line_at).flatten().next())

@@ -3,13 +3,13 @@
 -- There is no checkpoint inside a C function. A C function that is exposed directly must therefore take time linear
 -- in the size of the heap, and must not call a function that the script supplies.
 
-local host, bit, cjson, cmsgpack, struct = ...
+local host, bit, cjson, cmsgpack, struct, function_flags = ...
 
 local error, getmetatable, next, pcall, rawget, rawlen = error, getmetatable, next, pcall, rawget, rawlen
 local select, setmetatable, tonumber, tostring, type, xpcall = select, setmetatable, tonumber, tostring, type, xpcall
 local concat, freeze, sort, unpack = table.concat, table.freeze, table.sort, table.unpack
 local find, gmatch, gsub, match, sub = string.find, string.gmatch, string.gsub, string.match, string.sub
-local assert = assert
+local assert, lower, setfenv = assert, string.lower, setfenv
 local byte, gcinfo, len, max, min, modf = string.byte, gcinfo, string.len, math.max, math.min, math.modf
 
 -- In Lua 5.1, a function must return fewer values than this. The limit is kept because applications probe for it.
@@ -369,6 +369,90 @@ end
 
 function redis.debug() end
 
+-- Libraries of functions
+
+-- What the library that is being loaded has registered, in order and by name.
+local registered, is_registered
+
+local function text_argument(value, which)
+    if type(value) ~= "string" and type(value) ~= "number" then
+        raise(which .. " to redis.register_function must be a string")
+    end
+    return tostring(value)
+end
+
+local function flag_bits(flags)
+    if type(flags) ~= "table" then
+        raise("flags argument to redis.register_function must be a table representing function flags")
+    end
+    local bits = 0
+    for index = 1, rawlen(flags) do
+        local flag = rawget(flags, index)
+        bits = bit.bor(bits, type(flag) == "string" and function_flags[lower(flag)] or raise("unknown flag given"))
+    end
+    return bits
+end
+
+local function named_arguments(arguments)
+    if type(arguments) ~= "table" then
+        raise("calling redis.register_function with a single argument is only applicable to Lua table "
+            .. "(representing named arguments).")
+    end
+    local entry = { flags = 0 }
+    for key, value in next, arguments do
+        if type(key) ~= "string" and type(key) ~= "number" then
+            raise("named argument key given to redis.register_function is not a string")
+        end
+        local name = lower(key)
+        if name == "function_name" or name == "description" then
+            entry[name] = text_argument(value, name .. " argument given")
+        elseif name == "flags" then
+            entry.flags = flag_bits(value)
+        elseif name ~= "callback" then
+            raise("unknown argument given to redis.register_function")
+        elseif type(value) ~= "function" then
+            raise("callback argument given to redis.register_function must be a function")
+        else
+            entry.callback = value
+        end
+    end
+    if not entry.function_name then
+        raise("redis.register_function must get a function name argument")
+    elseif not entry.callback then
+        raise("redis.register_function must get a callback argument")
+    end
+    return entry
+end
+
+local function positional_arguments(name, callback)
+    name = text_argument(name, "first argument")
+    if type(callback) ~= "function" then
+        raise("second argument to redis.register_function must be a function")
+    end
+    return { function_name = name, callback = callback, flags = 0 }
+end
+
+-- What `redis` is while a library is being loaded.
+local loader = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM")
+
+function loader.register_function(...)
+    local count = select("#", ...)
+    if not registered then
+        raise("redis.register_function can only be called on FUNCTION LOAD command")
+    elseif count < 1 or count > 2 then
+        raise("wrong number of arguments to redis.register_function")
+    end
+    local entry = count == 1 and named_arguments(...) or positional_arguments(...)
+    local name = entry.function_name
+    if name == "" or find(name, "[^%w_]") then
+        raise("Library names can only contain letters, numbers, or underscores(_) and must be at least one character long")
+    elseif is_registered[name] then
+        raise("Function already exists in the library")
+    end
+    is_registered[name] = true
+    registered[#registered + 1] = entry
+end
+
 -- Installation. From here on, this file must not read any global.
 
 local environment, string_metatable = _G, getmetatable("")
@@ -383,11 +467,27 @@ for name, value in next, globals do
         freeze(value)
     end
 end
-freeze(setmetatable(environment, freeze({
+local STRICT = freeze({
     __index = function(_, name)
         error("Script attempted to access nonexistent global variable '" .. display(name) .. "'", 2)
     end,
-})))
+})
+freeze(setmetatable(environment, STRICT))
+freeze(setmetatable(loader, STRICT))
+
+-- The globals of a library are an empty table that leads to one of these two. While it is being loaded, it sees neither
+-- data, time nor random numbers. Libraries that were written for Valkey say `server` instead of `redis`.
+local load_globals = freeze(setmetatable({ redis = loader, server = loader }, STRICT))
+local call_globals = freeze(setmetatable({ redis = redis, server = redis }, { __index = environment }))
+local phase = { __index = call_globals }
+local library_globals = freeze(setmetatable({}, phase))
+
+-- Runs the body of a library, and returns what it has registered. It must be called through `run`.
+local function register(body)
+    registered, is_registered, phase.__index = {}, {}, load_globals
+    setfenv(body, library_globals)()
+    return registered
+end
 
 local line
 
@@ -397,10 +497,10 @@ local function locate(problem)
 end
 
 -- Runs a script. Returns true and its result, or false, what it raised, an error message and a line number.
-return function(script, executor)
+local function run(script, executor, ...)
     execute, line, names, name_count = executor, nil, nil, 0
-    raised = nil
-    local succeeded, result = xpcall(script, locate)
+    raised, registered, is_registered, phase.__index = nil, nil, nil, call_globals
+    local succeeded, result = xpcall(script, locate, ...)
     if succeeded then
         return true, result
     end
@@ -413,3 +513,5 @@ return function(script, executor)
     end
     return false, result, message, line
 end
+
+return run, register

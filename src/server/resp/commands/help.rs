@@ -106,8 +106,22 @@ SET <parameter> <value> [<parameter> <value> ...]
     (
         "function",
         "FUNCTION <subcommand> [<arg> ...]. Subcommands are:
-FLUSH
-    Accepted for compatibility. Functions are not supported.",
+DELETE <library>
+    Remove a library.
+DUMP
+    Return all libraries as a payload for RESTORE.
+FLUSH [ASYNC|SYNC]
+    Remove all libraries.
+KILL
+    Accepted for compatibility. Functions are stopped when they reach their time limit.
+LIST [LIBRARYNAME <pattern>] [WITHCODE]
+    Return the libraries and their functions.
+LOAD [REPLACE] <code>
+    Store a library and return its name.
+RESTORE <payload> [APPEND|REPLACE|FLUSH]
+    Store the libraries of a payload from DUMP.
+STATS
+    Return the numbers of libraries and functions.",
     ),
     (
         "latency",

@@ -17,7 +17,7 @@ mod tracking;
 mod wait;
 
 pub(super) use persistence::NO_REPLICAS;
-pub(super) use script::{fetch_script, lacks_script};
+pub(super) use script::{fetch_script, lacks_script, parse_function};
 pub(super) use wait::await_replicas;
 
 use super::session::Session;
@@ -85,7 +85,7 @@ pub(super) enum Behavior {
     SelectsDatabase,
     /// It only affects later commands, so the console rejects it.
     NeedsOwnConnection,
-    /// Its arguments are a script, the number of keys, and the keys.
+    /// Its arguments are a script or a function, the number of keys, and the keys.
     RunsScript,
     /// It names a script that this node may have to fetch from another.
     NamesScriptByDigest,
@@ -102,6 +102,8 @@ pub(super) enum Handler {
     Offloaded(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
     /// Operates on the whole keyspace, and therefore involves every group.
     Keyspace(for<'a> fn(&'a Session, &'a Args<'a>) -> LocalBoxFuture<'a, CommandResult>),
+    /// `FUNCTION`. It is evaluated like `Data`, but later commands wait until every group has its changes.
+    Libraries,
     /// Controls a transaction.
     Control(Control),
     /// Changes the connection's subscriptions.
@@ -244,6 +246,7 @@ pub(super) fn for_subcommand(spec: &'static Spec, arguments: &[Bytes]) -> &'stat
     match (spec.name, arguments) {
         ("memory", [_, _]) => &server::MEMORY,
         ("client", [_, subcommand, ..]) => connection::client_row(subcommand).unwrap_or(spec),
+        ("function", [_, subcommand, ..]) => script::function_row(subcommand).unwrap_or(spec),
         _ => spec,
     }
 }
@@ -275,6 +278,7 @@ pub(super) async fn execute_locally(
     match spec.handler {
         Handler::Session(run) => run(session, &args),
         Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
+        Handler::Libraries => Box::pin(script::function(session, &args)).await,
         // This is only reached by `UNWATCH` inside a transaction. `EXEC` clears the watched keys anyway.
         Handler::Control(_) => Ok(Reply::Ok),
         // Outside of a transaction, the connection executes these. They send several replies, which the reply to `EXEC`
@@ -321,7 +325,7 @@ impl Spec {
 
     /// Whether the command's reply may be cached, so that its keys are tracked.
     pub(super) fn is_cacheable(&self, command: &Command) -> bool {
-        has_flag(self.flags, "readonly") || command.script().is_some()
+        has_flag(self.flags, "readonly") || matches!(command, Command::Script(_))
     }
 
     /// Whether the command takes `count` arguments, including its name.

@@ -1,28 +1,37 @@
-//! `EVAL`, `EVALSHA` and `SCRIPT`.
+//! `EVAL`, `EVALSHA`, `SCRIPT`, `FCALL` and `FUNCTION`.
 //!
 //! The node that a client is connected to caches the source of the client's scripts, and sends the source to the
-//! leader with each call. The leader then runs the script in [`crate::kv`].
+//! leader with each call. The leader then runs the script in [`crate::kv`]. A function is called by name, because the
+//! leader has its library.
 
-use super::{Behavior, CommandResult, Handler, Spec, bulk, data, row, session};
+use super::{Behavior, CommandResult, Handler, Spec, bulk, data, row};
+use crate::access::Role;
 use crate::clock::Instant;
 use crate::kv::types::args::{Args, wrong_arity};
+use crate::kv::types::function::FunctionCommand;
 use crate::kv::types::spec::{NO_KEYS, ParseResult};
-use crate::kv::{Command, CommandError, Reply, SCRIPTS_DISABLED, Script, ScriptCommand};
+use crate::kv::{
+    Command, CommandError, Program, Reply, SCRIPTS_DISABLED, Script, ScriptCommand, Transaction,
+};
 use crate::router::{compile_script, script_cache};
 use crate::server::resp::errors::from_error;
+use crate::server::resp::port::Port;
 use crate::server::resp::session::Session;
 
 const BY_TEXT: &[Behavior] = &[Behavior::RunsScript];
 const BY_DIGEST: &[Behavior] = &[Behavior::RunsScript, Behavior::NamesScriptByDigest];
 const WRITES: &str = "noscript stale skip_monitor no_mandatory_keys movablekeys";
 const READS: &str = "readonly noscript stale skip_monitor no_mandatory_keys movablekeys";
+const FUNCTION: Spec = row("function", -2, "noscript", NO_KEYS, Handler::Libraries);
 
 pub(super) const COMMANDS: &[Spec] = &[
     data("eval", -3, WRITES, NO_KEYS, |args| eval(args, by_text, false)).with(BY_TEXT),
     data("eval_ro", -3, READS, NO_KEYS, |args| eval(args, by_text, true)).with(BY_TEXT),
     data("evalsha", -3, WRITES, NO_KEYS, |args| eval(args, by_digest, false)).with(BY_DIGEST),
     data("evalsha_ro", -3, READS, NO_KEYS, |args| eval(args, by_digest, true)).with(BY_DIGEST),
-    session("function", -2, "noscript", function),
+    data("fcall", -3, WRITES, NO_KEYS, |args| fcall(args, false)).with(&[Behavior::RunsScript]),
+    data("fcall_ro", -3, READS, NO_KEYS, |args| fcall(args, true)).with(&[Behavior::RunsScript]),
+    FUNCTION,
     row(
         "script",
         -2,
@@ -57,9 +66,9 @@ fn by_digest(args: &Args<'_>) -> Result<Script, CommandError> {
 }
 
 /// `EVAL script numkeys key... argument...` and its variants.
-fn eval(
+fn eval<P: Into<Program>>(
     args: &Args<'_>,
-    find_script: fn(&Args<'_>) -> Result<Script, CommandError>,
+    find_program: fn(&Args<'_>) -> Result<P, CommandError>,
     read_only: bool,
 ) -> ParseResult {
     if !args.allows_scripts {
@@ -73,7 +82,7 @@ fn eval(
     let keys = (3..3 + count).map(|index| args.blob(index)).collect();
     let arguments = (3 + count..args.len()).map(|index| args.blob(index)).collect();
     Ok(Command::Script(Box::new(ScriptCommand::new(
-        find_script(args)?,
+        find_program(args)?,
         args.database,
         keys,
         arguments,
@@ -124,7 +133,32 @@ async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
     }
 }
 
-/// Redis functions are not supported, so `FUNCTION FLUSH` succeeds as a no-op.
-fn function(_: &mut Session, args: &Args<'_>) -> CommandResult {
-    if args.option(1) == "FLUSH" { Ok(Reply::Ok) } else { Err(args.unknown_subcommand()) }
+/// `FCALL function numkeys key... argument...` and `FCALL_RO`.
+fn fcall(args: &Args<'_>, read_only: bool) -> ParseResult {
+    args.integer(2).map_err(|_| CommandError::new("ERR Bad number of keys provided"))?;
+    eval(args, |args| Ok(Program::Function(args.blob(1))), read_only)
+}
+
+/// Returns the row of a subcommand of `FUNCTION` that writes.
+pub(super) fn function_row(subcommand: &[u8]) -> Option<&'static Spec> {
+    static UPDATE: Spec = Spec { role: Role::Write, ..FUNCTION };
+    let names = ["delete", "flush", "load", "restore"];
+    names.iter().any(|name| subcommand.eq_ignore_ascii_case(name.as_bytes())).then_some(&UPDATE)
+}
+
+pub(in crate::server::resp) fn parse_function(session: &Session, args: &Args<'_>) -> ParseResult {
+    // A cluster client sends the same command to every primary, and expects each of them to succeed.
+    let is_repeatable = session.port == Port::Cluster;
+    FunctionCommand::parse(args, session.caller()?, is_repeatable).map(Command::from)
+}
+
+/// `FUNCTION` outside of `MULTI`.
+pub(super) async fn function(session: &Session, args: &Args<'_>) -> CommandResult {
+    let transaction = Transaction::single(parse_function(session, args)?);
+    let outcome =
+        session.node.router.execute_with_libraries(session.caller()?, transaction, session.options());
+    match outcome.await.map_err(|error| from_error(&error))?.into_reply() {
+        Reply::Error(error) => Err(error),
+        reply => Ok(reply),
+    }
 }

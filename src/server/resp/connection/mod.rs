@@ -670,7 +670,7 @@ impl Client {
             }
             caller.check_role(spec.role).map_err(|error| from_error(&error))?;
         }
-        if let (Err(error), Handler::Data(_) | Handler::Keyspace(_)) =
+        if let (Err(error), Handler::Data(_) | Handler::Keyspace(_) | Handler::Libraries) =
             (self.session.node.check_restored(), spec.handler)
         {
             return Err(from_error(&error));
