@@ -6,15 +6,18 @@
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
 //! [`INDEX_NAME`]. An archive without it is incomplete. The first entries are [`ORIGIN_NAME`] and
-//! [`DATABASES_NAME`], except in older archives.
+//! [`DATABASES_NAME`], except in older archives. Libraries of functions are in entries named [`LIBRARIES_NAME`].
 
 use super::destination::Contents;
 use super::gzip;
+use crate::api::slots::DATABASE_COUNT;
 use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::cluster::topology::SavedDatabases;
 use crate::encoding::percent::decode;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::libraries::LibraryOwner;
+use crate::kv::types::function::{MAX_DUMP_BYTES, read_dump};
 use crate::kv::{MAX_VALUE_SIZE, TransactionLimits};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
@@ -32,6 +35,8 @@ const ORIGIN_NAME: &str = "%backup.json";
 /// Name of the second entry, which holds the [`ArchivedDatabases`] in JSON.
 const DATABASES_NAME: &str = "%databases.json";
 const MAX_DATABASES_BYTES: usize = 1 << 20;
+/// Name of the entry with the `FUNCTION DUMP` of the cluster. That of a database has `-NUMBER` appended.
+const LIBRARIES_NAME: &str = "%libraries";
 const BLOCK_LEN: usize = 512;
 /// Maximum length of a file name on common file systems, in bytes.
 const MAX_FILE_NAME_LEN: usize = 255;
@@ -223,6 +228,14 @@ impl<W: Write> ArchiveWriter<W> {
         Ok(())
     }
 
+    /// Writes the libraries of `owner`. `modified` is in seconds since the Unix epoch.
+    pub fn write_libraries(&mut self, owner: LibraryOwner, dump: &[u8], modified: u64) -> io::Result<()> {
+        let suffix = owner.database().map(|database| format!("-{database}")).unwrap_or_default();
+        self.write_header(&format!("{LIBRARIES_NAME}{suffix}"), dump.len() as u64, modified)?;
+        self.write_all(dump)?;
+        self.end_entry(dump.len() as u64)
+    }
+
     /// Writes the headers of an entry. `value_crc` is the CRC-32 of its value. The caller must then write the
     /// value and call [`ArchiveWriter::end_entry`].
     pub fn begin_entry(&mut self, entry: &ArchiveEntry, value_crc: u32) -> io::Result<()> {
@@ -374,7 +387,17 @@ fn check_format(head: &[u8]) -> Result<()> {
         .hint(format!("decompress it first: {program} -dc FILE | catstore restore")))
 }
 
-/// Calls `visit` for each entry of an archive and returns the verified index.
+/// Returns whose libraries the entry with this name holds, if any.
+fn library_owner(path: &[u8]) -> Option<LibraryOwner> {
+    let suffix = str::from_utf8(path).ok()?.strip_prefix(LIBRARIES_NAME)?;
+    if suffix.is_empty() {
+        return Some(LibraryOwner::Cluster);
+    }
+    let database = suffix.strip_prefix('-')?.parse().ok()?;
+    (database < DATABASE_COUNT).then_some(LibraryOwner::Database(database))
+}
+
+/// Calls `visit` for each entry of a key, and `visit_libraries` for each verified dump of libraries. Returns the verified index.
 ///
 /// `visit` must read the value to the end and call [`EntryReader::verify`] before using it.
 ///
@@ -384,6 +407,7 @@ fn check_format(head: &[u8]) -> Result<()> {
 /// `visit`.
 pub fn read_entries(
     ArchiveReader { reader, length, is_compressed, .. }: ArchiveReader<'_>,
+    mut visit_libraries: impl FnMut(LibraryOwner, Vec<u8>) -> Result<()>,
     mut visit: impl FnMut(&ArchiveEntry, &mut EntryReader<'_>) -> Result<()>,
 ) -> Result<ArchiveIndex> {
     let tar_error = |error: io::Error| match error.kind() {
@@ -429,6 +453,14 @@ pub fn read_entries(
         }
         // Limit further reads to this value plus the headers of the next entry.
         allowance.set(size + MAX_HEADER_BYTES);
+        if let Some(owner) = library_owner(&path) {
+            let mut dump = Vec::new();
+            entry.take(MAX_DUMP_BYTES as u64 + 1).read_to_end(&mut dump).map_err(read_error)?;
+            read_dump(&dump).map_err(|_| malformed(&name))?;
+            visit_libraries(owner, dump)?;
+            found.bytes += size;
+            continue;
+        }
         let mut metadata = ArchiveEntry { size, ..ArchiveEntry::default() };
         let mut checksum = String::new();
         let bad_metadata = || corrupt_archive(&format!("the metadata of {name} is malformed"));
@@ -605,13 +637,17 @@ mod tests {
 
     fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveEntry, Vec<u8>)>> {
         let mut entries = Vec::new();
-        read_entries(ArchiveReader::open(archive, None)?, |entry, value| {
-            let mut bytes = Vec::new();
-            value.read_to_end(&mut bytes).map_err(read_error)?;
-            value.verify(entry)?;
-            entries.push((entry.clone(), bytes));
-            Ok(())
-        })?;
+        read_entries(
+            ArchiveReader::open(archive, None)?,
+            |_, _| Ok(()),
+            |entry, value| {
+                let mut bytes = Vec::new();
+                value.read_to_end(&mut bytes).map_err(read_error)?;
+                value.verify(entry)?;
+                entries.push((entry.clone(), bytes));
+                Ok(())
+            },
+        )?;
         Ok(entries)
     }
 

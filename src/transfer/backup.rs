@@ -15,11 +15,14 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::{codec, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::Fragment;
-use crate::kv::dump::export::{Export, ExportPosition, ExportedFragment};
+use crate::kv::dump::export::{Export, ExportPosition, ExportRequest, ExportedFragment};
+use crate::kv::libraries::{Catalog, LibraryOwner};
+use crate::kv::rdb::dump_libraries;
 use crate::kv::types::items::Element;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use indicatif::ProgressBar;
+use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek as _, SeekFrom, Write};
 use std::time::{Duration, Instant};
@@ -56,6 +59,13 @@ pub trait Format {
         fragment: ExportedFragment,
         expires_at_ms: Option<u64>,
     ) -> io::Result<()>;
+    /// Writes the libraries of `owner` between two keys, if the format has a place for them.
+    fn write_libraries(
+        &mut self,
+        out: &mut dyn Write,
+        owner: LibraryOwner,
+        catalog: &Catalog,
+    ) -> io::Result<()>;
     /// Completes the file.
     fn finish(self, out: &mut dyn Write) -> io::Result<()>;
 }
@@ -66,7 +76,7 @@ pub trait Snapshots {
     fn owner(&self, slot: u16) -> Option<u32>;
     /// Makes the leader of `group` hold a snapshot.
     fn hold(&self, group: u32) -> Result<BackupView>;
-    /// Takes an encoded [`ExportPosition`], and returns an encoded [`Export`].
+    /// Takes an encoded [`ExportRequest`], and returns the encoded reply.
     fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes>;
     /// Releases a snapshot. If this fails, it expires.
     fn release(&self, snapshot: &BackupView);
@@ -333,6 +343,14 @@ impl Backup<'_> {
         to: &mut Destination<impl Format>,
     ) -> Result<SlotSet> {
         let bar = (self.progress)(&format!("group {group}"), snapshot.bytes);
+        if self.prefix.is_empty() {
+            read_catalogs(self.client, snapshot, &slots_in(self.database), missing, |owner, catalog| {
+                to.totals.bytes += catalog.sources().map(|source| source.len() as u64).sum::<u64>();
+                to.format
+                    .write_libraries(&mut to.out, owner, catalog)
+                    .map_err(|error| self.write_error(error))
+            })?;
+        }
         read_group(self.client, snapshot, missing, self.prefix, |fragment, expires_at_ms| {
             let size = fragment.fragment.content_bytes() as u64;
             bar.inc(size);
@@ -347,27 +365,35 @@ impl Backup<'_> {
     }
 }
 
-/// Writes the keys of the `missing` slots to `out`, without holding a group back in a spool.
+/// Writes the libraries and, `with_keys`, the keys of the `selected` slots to `out`, without holding a group back in a spool.
 ///
 /// # Errors
 ///
 /// Those of [`Backup::write`]. It also fails if a snapshot is lost after one of its keys has been written.
 pub fn stream(
     source: &dyn Snapshots,
-    mut missing: SlotSet,
+    selected: &SlotSet,
+    with_keys: bool,
     mut format: impl Format,
     out: &mut dyn Write,
 ) -> Result<()> {
     let write_error = |error| Error::new(ErrorCode::Io, "cannot write the export").cause(error);
+    let mut missing = selected.clone();
     let mut snapshots = 0;
     while !missing.is_empty() {
         let (_, snapshot) = take_snapshot(source, &missing)?;
         snapshots += 1;
         let mut has_written = false;
-        let read = read_group(source, &snapshot, &missing, &[], |fragment, expires_at_ms| {
+        let mut read = read_catalogs(source, &snapshot, selected, &missing, |owner, catalog| {
             has_written = true;
-            format.write(out, fragment, expires_at_ms).map_err(write_error)
+            format.write_libraries(out, owner, catalog).map_err(write_error)
         });
+        if with_keys && read.is_ok() {
+            read = read_group(source, &snapshot, &missing, &[], |fragment, expires_at_ms| {
+                has_written = true;
+                format.write(out, fragment, expires_at_ms).map_err(write_error)
+            });
+        }
         source.release(&snapshot);
         match read {
             Ok(slots) => {
@@ -407,16 +433,13 @@ fn read_group(
     prefix: &[u8],
     mut write: impl FnMut(ExportedFragment, Option<u64>) -> Result<()>,
 ) -> Result<SlotSet> {
-    let slots = missing.intersection(&snapshot.slots);
-    if slots.is_empty() {
-        return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
-    }
+    let slots = slots_to_read(snapshot, missing)?;
     let now = wall_clock_ms();
     let mut check = ValueCheck::default();
     for &database in snapshot.databases.iter().filter(|number| slots.overlaps(&database_slots(**number))) {
         let mut next = Some(ExportPosition::start(database, prefix));
         while let Some(position) = next {
-            let export = fetch(source, snapshot, &position)?;
+            let export: Export = fetch(source, snapshot, &ExportRequest::Keys(position))?;
             for fragment in export.fragments {
                 let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
                 if is_live && slots.contains(slot(&fragment.info.key)) {
@@ -431,9 +454,45 @@ fn read_group(
     Ok(slots)
 }
 
-fn fetch(source: &dyn Snapshots, snapshot: &BackupView, position: &ExportPosition) -> Result<Export> {
+/// Like [`read_group`], for the libraries that can run in the `selected` slots. Several groups may have a catalog, so it is
+/// read together with the first such slot.
+fn read_catalogs(
+    source: &dyn Snapshots,
+    snapshot: &BackupView,
+    selected: &SlotSet,
+    missing: &SlotSet,
+    mut write: impl FnMut(LibraryOwner, &Catalog) -> Result<()>,
+) -> Result<SlotSet> {
+    let slots = slots_to_read(snapshot, missing)?;
+    let mut after = None;
+    loop {
+        let next: Option<(LibraryOwner, Catalog)> =
+            fetch(source, snapshot, &ExportRequest::Catalog { after })?;
+        let Some((owner, catalog)) = next else { return Ok(slots) };
+        if owner.slots().intersection(selected).spans().first().is_some_and(|span| slots.contains(span.first))
+        {
+            write(owner, &catalog)?;
+        }
+        after = Some(owner);
+    }
+}
+
+/// Returns the `missing` slots that `snapshot` has, and fails if there are none.
+fn slots_to_read(snapshot: &BackupView, missing: &SlotSet) -> Result<SlotSet> {
+    let slots = missing.intersection(&snapshot.slots);
+    if slots.is_empty() {
+        return Err(Error::new(ErrorCode::Moved, "slots moved during the backup").hint("try again"));
+    }
+    Ok(slots)
+}
+
+fn fetch<T: DeserializeOwned>(
+    source: &dyn Snapshots,
+    snapshot: &BackupView,
+    request: &ExportRequest,
+) -> Result<T> {
     let malformed = |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
-    let bytes = source.read(snapshot, codec::encode(position).map_err(malformed)?)?;
+    let bytes = source.read(snapshot, codec::encode(request).map_err(malformed)?)?;
     codec::decode(&bytes).map_err(malformed)
 }
 
@@ -518,6 +577,18 @@ impl Format for Archive {
         if is_last {
             self.value = ValueWriter::default();
         }
+        Ok(())
+    }
+
+    fn write_libraries(
+        &mut self,
+        out: &mut dyn Write,
+        owner: LibraryOwner,
+        catalog: &Catalog,
+    ) -> io::Result<()> {
+        let mut archive = ArchiveWriter { writer: out, index: self.index };
+        archive.write_libraries(owner, &dump_libraries(catalog.sources()), wall_clock_ms() / 1000)?;
+        self.index = archive.index;
         Ok(())
     }
 

@@ -133,7 +133,7 @@ struct SmallKeys {
 /// The methods fail only if loading cannot continue. Problems with individual keys are collected in
 /// [`Loader::rejections`].
 pub struct Loader<'a> {
-    client: &'a Client,
+    pub(super) client: &'a Client,
     /// The size of the largest item that the cluster accepts. Sending a larger one would look like an outage.
     pub max_item_bytes: usize,
     /// The encoded step that claims a lock, or nothing.

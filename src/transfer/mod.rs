@@ -15,6 +15,7 @@ pub mod archive;
 pub mod backup;
 pub mod destination;
 mod gzip;
+pub mod libraries;
 pub mod loader;
 pub mod lock;
 pub mod rdb;

@@ -1,17 +1,22 @@
 //! Imports and exports RDB files, the snapshots of Redis and Valkey.
 
 use super::backup::Format;
+use super::libraries;
 use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, split_database};
+use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::export::ExportedFragment;
 use crate::kv::dump::{Fragment, KeyInfo};
+use crate::kv::libraries::{Catalog, LibraryOwner};
+use crate::kv::library_name;
 use crate::kv::rdb::{
     self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record, Spool,
 };
+use crate::kv::types::function::Edit;
 use crate::kv::types::items::Element;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -47,9 +52,18 @@ pub struct Selection<'a> {
     pub with_expired: bool,
     /// The databases that a live import has locked. It cannot write to others.
     pub locked: Option<Databases>,
+    /// Identifies an import whose later commands may flush the libraries that it has loaded.
+    pub import: Option<u32>,
 }
 
 impl Selection<'_> {
+    /// Applies a change of the source's libraries to those that its applications will call. Returns the reason if the cluster
+    /// rejects it.
+    pub(super) fn edit_libraries(&self, client: &Client, edit: Edit) -> Result<Option<String>> {
+        let owner = libraries::owner_for(client, self.into.or(self.database))?;
+        libraries::apply(client, owner, edit, self.import)
+    }
+
     /// Returns the database that the keys of `database` are stored in, if they are imported.
     pub fn target(&self, database: u64) -> Option<u64> {
         self.database
@@ -123,9 +137,12 @@ pub fn import(
         let mut problems = Vec::new();
         proceed()?;
         match file.next_record()? {
-            Some(Record::Functions(_)) if selection.database.is_some() || selection.pattern.is_some() => {}
-            Some(Record::Functions(name)) => {
-                problems.push(format!("cannot import the library of functions \"{name}\""))
+            Some(Record::Library(_)) if selection.pattern.is_some() => {}
+            Some(Record::Library(None)) => {
+                problems.push("cannot import a library of functions: it is too long".to_owned())
+            }
+            Some(Record::Library(Some(source))) => {
+                problems.extend(copy_library(source, &selection, loader.as_deref())?);
             }
             // Redis 8 comes with modules that write this even if they are not used.
             Some(Record::ModuleData(_)) => {}
@@ -178,6 +195,25 @@ pub fn import(
         imported.problems += problems.iter().map(|problem| report(problem)).count() as u64;
     }
     Ok(imported)
+}
+
+/// Loads a library, or only checks its size and its first line if there is no `loader`. Returns the problem, if any.
+fn copy_library(
+    source: Vec<u8>,
+    selection: &Selection<'_>,
+    loader: Option<&Loader<'_>>,
+) -> Result<Option<String>> {
+    let header = text::excerpt(source.split(|byte| *byte == b'\n').next().unwrap_or_default());
+    let reason = match (library_name(&source), loader) {
+        (Err(error), _) => Some(text::sanitize(&error.text())),
+        (Ok(_), Some(loader)) => {
+            // A snapshot alone replaces what exists. An import under a lock starts from nothing, as it does for keys.
+            let edit = Edit::Load { source: source.into(), replace: selection.import.is_none() };
+            selection.edit_libraries(loader.client, edit)?
+        }
+        (Ok(_), None) => None,
+    };
+    Ok(reason.map(|reason| format!("cannot import the library of functions \"{header}\": {reason}")))
 }
 
 fn describe(database: u64, name: &[u8]) -> String {
@@ -253,6 +289,8 @@ fn copy_value(
 pub struct RdbFile<S> {
     dialect: Dialect,
     has_one_database: bool,
+    /// Whose libraries are written. Redis has only one set.
+    owner: LibraryOwner,
     /// `None` until the header has been written.
     writer: Option<FileWriter>,
     encoder: Encoder<S>,
@@ -262,10 +300,11 @@ pub struct RdbFile<S> {
 impl<S: Spool> RdbFile<S> {
     /// Creates the format of a file with `databases`. A single one gets the number 0, because a default Redis refuses
     /// numbers from 16 up. `spool` holds one stream at a time.
-    pub fn new(dialect: Dialect, databases: Databases, spool: S) -> RdbFile<S> {
+    pub fn new(dialect: Dialect, databases: Databases, owner: LibraryOwner, spool: S) -> RdbFile<S> {
         RdbFile {
             dialect,
             has_one_database: databases.iter().count() == 1,
+            owner,
             writer: None,
             encoder: Encoder::new(spool),
             is_within_value: false,
@@ -311,6 +350,25 @@ impl<S: Spool> Format for RdbFile<S> {
                 items.into_iter().try_for_each(|Element(item)| self.encoder.push(out, item, now))
             }
         }
+    }
+
+    fn write_libraries(
+        &mut self,
+        out: &mut dyn Write,
+        owner: LibraryOwner,
+        catalog: &Catalog,
+    ) -> io::Result<()> {
+        if owner != self.owner {
+            if !self.has_one_database {
+                log::warn!("the export lacks the libraries of {owner}; use `catstore export --db` for those");
+            }
+            return Ok(());
+        }
+        let writer = match &mut self.writer {
+            Some(writer) => writer,
+            absent => absent.insert(FileWriter::new(out, self.dialect)?),
+        };
+        catalog.sources().try_for_each(|source| writer.write_library(out, source))
     }
 
     fn finish(self, out: &mut dyn Write) -> io::Result<()> {

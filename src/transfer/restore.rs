@@ -1,6 +1,7 @@
 //! Verifies an archive, or writes its keys to a cluster while reading it.
 
 use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveReader, EntryReader, Origin, read_error};
+use super::libraries;
 use super::loader::{Incoming, Loader, Rejection};
 use crate::api::slots::{split_database, stored_key};
 use crate::api::{CollectionPage, KeyType};
@@ -9,6 +10,8 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::text;
 use crate::error::{Error, Result};
 use crate::kv::dump::{Fragment, KeyInfo};
+use crate::kv::libraries::LibraryOwner;
+use crate::kv::types::function::{Edit, RestorePolicy};
 use crate::store::record::CHUNK_SIZE;
 use std::io::{self, BufReader, Read};
 
@@ -46,6 +49,33 @@ impl RestoreOptions<'_> {
         }
     }
 
+    /// Restores a `dump` of the libraries of `owner` if they are selected, and counts that in `restored`. Those of the cluster
+    /// serve every database, so only a complete restore changes them.
+    pub(super) fn restore_libraries(
+        &self,
+        client: Option<&Client>,
+        owner: LibraryOwner,
+        dump: Vec<u8>,
+        restored: &mut RestoredLibraries,
+        report: impl Fn(&Rejection),
+    ) -> Result<()> {
+        let has_database = self.database.is_none() || self.database == owner.database();
+        if !has_database || !self.prefix.is_empty() || !self.into.is_empty() {
+            return Ok(());
+        }
+        restored.selected += 1;
+        let Some(client) = client else { return Ok(()) };
+        let owner = self.into_database.map_or(owner, LibraryOwner::Database);
+        let policy = if self.if_absent { RestorePolicy::IfAbsent } else { RestorePolicy::Replace };
+        if let Some(reason) =
+            libraries::apply(client, owner, Edit::Restore { payload: dump.into(), policy }, None)?
+        {
+            restored.rejected += 1;
+            report(&Rejection { key: format!("the libraries of {owner}").into(), reason });
+        }
+        Ok(())
+    }
+
     /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
     pub(super) fn purpose(&self, source: &str) -> String {
         let mut purpose = format!("restore from a {source}");
@@ -74,6 +104,14 @@ pub struct Restored {
     pub expired: u64,
     /// The number of keys that the cluster rejected.
     pub rejected: u64,
+    pub libraries: RestoredLibraries,
+}
+
+/// The numbers of owners whose libraries of functions were selected, and were rejected by the cluster.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RestoredLibraries {
+    pub selected: u64,
+    pub rejected: u64,
 }
 
 /// Checks every checksum of an archive, and counts the keys that are selected and expired.
@@ -83,7 +121,8 @@ pub struct Restored {
 /// As for [`archive::read_entries`].
 pub fn verify(archive: ArchiveReader<'_>, options: &RestoreOptions<'_>) -> Result<Restored> {
     let mut restored = Restored::default();
-    let index = archive::read_entries(archive, |entry, value| {
+    let count = |owner, dump| options.restore_libraries(None, owner, dump, &mut restored.libraries, |_| {});
+    let index = archive::read_entries(archive, count, |entry, value| {
         if entry.completes_key() && options.selects(&entry.key) {
             restored.selected += 1;
             restored.expired += u64::from(has_expired(entry.expires_at_ms));
@@ -115,7 +154,9 @@ pub fn restore(
     let mut report_rejections = |loader: &mut Loader<'_>| {
         restored.rejected += loader.rejections.drain(..).inspect(&report).count() as u64;
     };
-    let read = archive::read_entries(archive, |entry, value| {
+    let load =
+        |owner, dump| options.restore_libraries(Some(client), owner, dump, &mut restored.libraries, &report);
+    let read = archive::read_entries(archive, load, |entry, value| {
         if !options.selects(&entry.key) {
             return skip(entry, value);
         }

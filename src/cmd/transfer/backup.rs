@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::Dialect;
 use crate::system::lower_thread_priority;
 use crate::transfer::backup::{Archive, Backup, Format};
+use crate::transfer::libraries::owner_for;
 use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
 use crate::transfer::repository::archiver;
 use crate::transfer::repository::objects::Objects;
@@ -117,7 +118,8 @@ impl ExportArgs {
         let database = self.client.find_database(self.db.as_deref())?;
         let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
         let databases = database.map_or(Databases::ALL, Databases::only);
-        let format = RdbFile::new(dialect, databases, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES));
+        let owner = owner_for(&self.client.connect_patiently()?, database)?;
+        let format = RdbFile::new(dialect, databases, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES));
         Keys { client: &self.client, prefix: &[], database, compresses: false }.save(format, Some(&self.file))
     }
 }

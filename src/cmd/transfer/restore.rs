@@ -113,7 +113,7 @@ impl Args {
                 (client, options, restored)
             }
         };
-        if options.is_selective() && restored.selected == 0 {
+        if options.is_selective() && restored.selected == 0 && restored.libraries.selected == 0 {
             let mut detail = format!("the selection matches nothing in {name}");
             detail.extend(
                 repository
@@ -125,7 +125,8 @@ impl Args {
         let mut summary =
             if self.dry_run { dry_run_summary(&restored, &options) } else { summary(&restored) };
         if let Some(client) = client.filter(|client| client.cached_view().awaits_restore) {
-            if self.open || !options.is_selective() && options.into.is_empty() && restored.rejected == 0 {
+            let is_accepted = restored.rejected == 0 && restored.libraries.rejected == 0;
+            if self.open || !options.is_selective() && options.into.is_empty() && is_accepted {
                 client.finish_restore().map_err(|error| {
                     error.context("the keys are restored, but applications are still kept out")
                 })?;
@@ -138,6 +139,10 @@ impl Args {
         if restored.rejected > 0 {
             let detail = format!("the cluster rejected {}", text::pluralize(restored.rejected, "key"));
             return Err(Error::new(ErrorCode::Conflict, detail).hint("the rest of the restore is complete"));
+        }
+        if restored.libraries.rejected > 0 {
+            return Err(Error::new(ErrorCode::Conflict, "the cluster rejected libraries of functions")
+                .hint("the rest of the restore is complete"));
         }
         printed
     }
@@ -348,7 +353,9 @@ fn summary(restored: &Restored) -> String {
     let skipped: Vec<String> =
         counts.iter().filter(|(count, _)| *count > 0).map(|(count, why)| format!("{count} {why}")).collect();
     let separator = if skipped.is_empty() { "" } else { "; skipped " };
-    format!("restored {}{separator}{}", text::pluralize(written, "key"), skipped.join(", "))
+    let has_libraries = restored.libraries.selected > restored.libraries.rejected;
+    let libraries = if has_libraries { " and libraries of functions" } else { "" };
+    format!("restored {}{libraries}{separator}{}", text::pluralize(written, "key"), skipped.join(", "))
 }
 
 fn dry_run_summary(restored: &Restored, options: &RestoreOptions<'_>) -> String {

@@ -1,4 +1,4 @@
-//! Reads the keys of one group for a backup.
+//! Reads the keys and the libraries of one group for a backup.
 //!
 //! The leader holds a snapshot, from which `catstore backup` pulls the keys in order. A backup is therefore consistent
 //! within a group. The only cost of a slow or abandoned backup is the disk space of values that are replaced in the
@@ -12,6 +12,7 @@ use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Keyspace, Snapshot, inspect};
 use crate::kv::model::Key;
+use crate::kv::model::libraries::{self, Catalog, LibraryOwner};
 use crate::kv::txn::is_expired;
 use crate::kv::types::export::{PageQuery, key_type};
 use crate::replica::Replica;
@@ -27,6 +28,15 @@ const BATCH_KEYS: usize = 1024;
 const BATCH_BYTES: usize = 256 << 10;
 /// The maximum number of items in a fragment.
 const FRAGMENT_ITEMS: usize = 10_000;
+
+/// What [`read`] returns next.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum ExportRequest {
+    /// An [`Export`].
+    Keys(ExportPosition),
+    /// The result of [`read_catalog`].
+    Catalog { after: Option<LibraryOwner> },
+}
 
 /// The keys that an export has yet to return.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -116,20 +126,45 @@ pub fn begin(
     })
 }
 
-/// Returns the next fragments of backup `id`. Takes an encoded [`ExportPosition`] and returns an encoded [`Export`].
+/// Returns the next part of backup `id`. Takes an encoded [`ExportRequest`] and returns the encoded reply.
 /// This is a blocking call.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::NotFound`] if the backup has expired, or any error that occurs while reading a value.
-pub fn read(replica: &Replica<Keyspace>, id: u64, position: &[u8]) -> Result<Vec<u8>> {
-    let position = postcard::from_bytes(position)
+pub fn read(replica: &Replica<Keyspace>, id: u64, request: &[u8]) -> Result<Vec<u8>> {
+    let request = postcard::from_bytes(request)
         .map_err(|_| Error::new(ErrorCode::BadRequest, "invalid position in a backup"))?;
     let snapshot = replica.backup_snapshot(id)?;
-    let export =
-        read_batch(&snapshot, position).map_err(|error| replica.report_failure(&snapshot, &error))?;
-    codec::encode(&export)
-        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
+    let report = |error: Error| replica.report_failure(&snapshot, &error);
+    let encoded = match request {
+        ExportRequest::Keys(position) => codec::encode(&read_batch(&snapshot, position).map_err(report)?),
+        ExportRequest::Catalog { after } => codec::encode(&read_catalog(&snapshot, after).map_err(report)?),
+    };
+    encoded.map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
+}
+
+/// Returns the first catalog of `snapshot` that has libraries and follows that of the owner `after`. It is current only if the
+/// group has some of its owner's slots.
+pub fn read_catalog(
+    snapshot: &Snapshot,
+    after: Option<LibraryOwner>,
+) -> Result<Option<(LibraryOwner, Catalog)>> {
+    let (first, end) = keys::CATALOGS;
+    let from = after.map_or(first.to_vec(), |owner| [keys::catalog(owner.database()), vec![0]].concat());
+    let mut found = None;
+    try_scan(
+        |visit| snapshot.view.scan(&from, end, visit),
+        |row, stored| {
+            let catalog: Catalog = libraries::decode(&stored.to_vec().into())?;
+            if catalog.libraries.is_empty() {
+                return Ok(ControlFlow::Continue(()));
+            }
+            found = keys::decode_catalog(row).map(|database| (database.into(), catalog));
+            Ok(ControlFlow::Break(()))
+        },
+    )?;
+    Ok(found)
 }
 
 /// Returns the fragments of `snapshot` that follow `position`.

@@ -10,6 +10,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
 use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
 use crate::kv::types::command::Command;
+use crate::kv::types::function::{FunctionCommand, Update};
 use crate::kv::types::hash::HashCommand;
 use crate::kv::types::items::Element;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
@@ -62,6 +63,8 @@ pub enum LoadStep {
         database: u8,
         arguments: Vec<Blob>,
     },
+    /// Changes libraries of functions.
+    Libraries(Update),
 }
 
 /// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
@@ -172,6 +175,9 @@ impl Builder {
                 self.push(HashCommand::Delete { key, fields: vec![field] })
             }
             (LoadStep::Lock(command), _) => self.push(Command::Lock(Box::new(command))),
+            (LoadStep::Libraries(update), _) if update.owner.database() < Some(DATABASE_COUNT) => {
+                self.push(FunctionCommand::Update(update));
+            }
             (LoadStep::Command { database: database @ ..DATABASE_COUNT, arguments }, _) => {
                 let arguments: Vec<Bytes> = arguments.into_iter().map(|argument| argument.0).collect();
                 self.transaction

@@ -18,6 +18,7 @@ use crate::store::keys;
 use crate::store::scratch::ScratchState;
 use crate::store::state::{View, WriteBatch};
 use serde::{Deserialize, Serialize};
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -115,8 +116,13 @@ impl Replay {
                     batch.changes.push((row.to_vec(), self.contents(mutation)?));
                 }
                 EntryItem::Instruction(Instruction::Clear) => {
-                    self.rows.clear()?;
                     batch = initial_rows(&SlotTable::default())?;
+                    // Of the rows that a clear keeps, an export reads only these.
+                    self.rows.state().scan(keys::CATALOGS.0, keys::CATALOGS.1, &mut |row, value| {
+                        batch.put(row.to_vec(), value.to_vec());
+                        ControlFlow::Continue(())
+                    })?;
+                    self.rows.clear()?;
                 }
                 EntryItem::Transaction | EntryItem::Instruction(_) => {}
             }

@@ -96,7 +96,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     observed::note_body(call.request, &transaction);
     // Probes are safe to repeat, and their replies could be too large to remember.
     let id = if transaction.is_read_only() { None } else { id };
-    match call.node.router.execute(call.caller, transaction.with_id(id), options).await? {
+    match call.node.router.execute_with_libraries(call.caller, transaction.with_id(id), options).await? {
         Outcome::Executed(replies) if replies.is_empty() => Ok(HttpResponse::NoContent().finish()),
         Outcome::Executed(replies) => {
             if let [Reply::Bytes(bytes)] = &replies[..] {

@@ -4,6 +4,7 @@ use crate::access::{Caller, Tenant};
 use crate::api::slots::database_slots;
 use crate::api::{BackupView, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::libraries::LibraryOwner;
 use crate::kv::rdb::Dialect;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::{AdminRequest, AdminResponse, Node, spawn_thread};
@@ -70,14 +71,11 @@ fn write_file(
         runtime.map_err(|error| Error::new(ErrorCode::Io, "cannot start the export").cause(error))?;
     let leaders = Leaders { node, runtime, sender, tenant: caller.tenant(), memory: Cell::new(None) };
     let databases = caller.databases();
-    let slots = if only_functions {
-        SlotSet::default()
-    } else {
-        SlotSet::from_spans(databases.iter().flat_map(|database| database_slots(database).spans().to_vec()))
-    };
-    let format = RdbFile::new(Dialect::Redis, databases, DataSpool::new(node));
+    let slots =
+        SlotSet::from_spans(databases.iter().flat_map(|database| database_slots(database).spans().to_vec()));
+    let format = RdbFile::new(Dialect::Redis, databases, LibraryOwner::of(caller), DataSpool::new(node));
     let mut out = BufWriter::with_capacity(PIECE_BYTES, PieceWriter(sender));
-    let written = backup::stream(&leaders, slots, format, &mut out);
+    let written = backup::stream(&leaders, &slots, !only_functions, format, &mut out);
     // Dropping it would flush it, and an error can be reported only before the first piece.
     drop(out.into_parts());
     written

@@ -1,7 +1,8 @@
 //! Applies a snapshot and the commands after it to locked databases.
 //!
 //! Each batch of commands is one transaction, which also compares and sets the [`Progress`] in the lock. A restart of either
-//! side therefore applies nothing twice. A batch ends within a `MULTI` only at a flush, or if it would be too large.
+//! side therefore applies nothing twice. A batch ends within a `MULTI` only at a flush or a change of libraries, or if
+//! it would be too large.
 
 use super::Import;
 use crate::access::Databases;
@@ -10,6 +11,7 @@ use crate::encoding::codec::Blob;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
+use crate::kv::types::function::Edit;
 use crate::kv::{Lock, parse_replicated};
 use crate::transfer::loader::{Loader, encode};
 use crate::transfer::lock::{self, HeldLock, persist};
@@ -71,6 +73,7 @@ pub enum Action {
     Begin,
     End,
     Flush(Option<u8>),
+    Libraries(Edit),
     Write(u8, Vec<Bytes>),
 }
 
@@ -98,8 +101,10 @@ impl Import<'_> {
         // The index of the database that the command writes to, if it names one.
         let destination = match &name[..] {
             b"" | b"ping" | b"replconf" | b"script" => return Ok(Action::Skip),
-            b"function" if matches!(word(1).as_deref(), Some(b"flush" | b"delete")) => {
-                return Ok(Action::Skip);
+            b"function" => {
+                return Edit::parse_replicated(&command)
+                    .map(Action::Libraries)
+                    .map_err(|error| refuse(&error.text()));
             }
             b"multi" => return Ok(Action::Begin),
             b"exec" => return Ok(Action::End),
@@ -247,6 +252,7 @@ impl<'a> Applier<'a> {
         let imported = persist(|| {
             self.lock.renew(Progress::Emptying.encode())?;
             self.lock.empty(self.lock.lock.databases)?;
+            self.edit_libraries(&Edit::Flush)?;
             self.lock.advance(&[], Progress::Loading.encode(), false)?;
             load(&mut Loader::under_lock(self.lock.client, self.max_bytes, self.lock.claim()))
         })?;
@@ -285,6 +291,16 @@ impl<'a> Applier<'a> {
                 self.position.offset = offset;
                 return self.commit();
             }
+            Action::Libraries(edit) => {
+                // The libraries may be in another group than the lock. After a restart, only this edit is repeated.
+                self.commit()?;
+                self.lock.check()?;
+                persist(|| self.edit_libraries(&edit))?;
+                self.position.offset = offset;
+                self.position.last_write = offset;
+                self.writes += 1;
+                return self.commit();
+            }
             Action::Write(database, command) => {
                 if !["DEL", "UNLINK", "HDEL"]
                     .iter()
@@ -314,6 +330,16 @@ impl<'a> Applier<'a> {
             self.discard_pending();
         }
         Ok(())
+    }
+
+    fn edit_libraries(&self, edit: &Edit) -> Result<()> {
+        assert!(self.import.selection.import.is_some(), "a flush would remove the libraries of others");
+        match self.import.selection.edit_libraries(self.lock.client, edit.clone())? {
+            Some(reason) => {
+                Err(Error::new(ErrorCode::Conflict, format!("cannot apply `FUNCTION`: {reason}")))
+            }
+            None => Ok(()),
+        }
     }
 
     fn discard_pending(&mut self) {
@@ -368,6 +394,7 @@ impl<'a> Applier<'a> {
         if Progress::position_of(&self.lock.lock).is_none() {
             let removed =
                 self.lock.renew(Progress::Emptying.encode()).and_then(|()| self.lock.empty(databases));
+            let removed = removed.and_then(|()| self.edit_libraries(&Edit::Flush));
             if removed.and_then(|()| lock::release(self.lock.client, &self.lock.lock, None)).is_ok() {
                 return error.context("nothing was imported");
             }

@@ -155,12 +155,17 @@ impl Files {
         let mut writes = 0;
         let mut selected = 0;
         let mut is_in_multi = false;
+        let mut has_libraries = false;
         self.for_each_command(import, "checking", start, TransactionLimits::MAX_BYTES as usize, |command| {
             match import.interpret(&mut selected, command)? {
                 Action::Skip => return Ok(()),
                 Action::Begin => is_in_multi = true,
                 Action::End => is_in_multi = false,
                 Action::Flush(_) => writes += 1,
+                Action::Libraries(_) => {
+                    writes += 1;
+                    has_libraries = true;
+                }
                 Action::Write(database, command) => {
                     writes += 1;
                     // `MOVE` and `COPY` write to a database that they name.
@@ -182,6 +187,10 @@ impl Files {
                 "--match cannot select among the commands of an append-only file",
             ));
         }
+        // Commands are replayed under a lock, even if there are no keys.
+        if has_libraries && databases.is_empty() {
+            databases.push(import.selection.into.or(import.selection.database).unwrap_or(0));
+        }
         Ok((writes, Databases::of(databases)))
     }
 
@@ -193,7 +202,10 @@ impl Files {
         databases: Databases,
         checked: &Imported,
     ) -> Result<Imported> {
-        let import = Import { selection: Selection { with_expired: true, ..import.selection }, ..import };
+        let import = Import {
+            selection: Selection { with_expired: true, import: Some(import.id()), ..import.selection },
+            ..import
+        };
         let earlier = Applier::find_lock(client, databases)?;
         if let Some(other) = earlier.as_ref().filter(|lock| lock.purpose != import.lock_purpose()) {
             return Err(other.error());

@@ -41,7 +41,12 @@ pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
 pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: bool) -> Result<()> {
     let databases = databases_to_lock(client, source, &import.selection)?;
     let import = Import {
-        selection: Selection { with_expired: true, locked: Some(databases), ..import.selection },
+        selection: Selection {
+            with_expired: true,
+            import: Some(import.id()),
+            locked: Some(databases),
+            ..import.selection
+        },
         ..import
     };
     // The last batch of an import that was killed may still be under way.

@@ -59,6 +59,11 @@ impl Import<'_> {
         self.prepare.admit(client, &Contents { sizes: checked.sizes.clone(), is_whole })
     }
 
+    /// Returns a number that is the same whenever the same data is imported from the same source.
+    fn id(&self) -> u32 {
+        crc32fast::hash(self.purpose().as_bytes())
+    }
+
     fn lock_purpose(&self) -> String {
         format!("an import from {}", self.source)
     }

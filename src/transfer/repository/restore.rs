@@ -10,8 +10,9 @@ use crate::client::Client;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Snapshot;
-use crate::kv::dump::export::{ExportPosition, read_batch};
+use crate::kv::dump::export::{ExportPosition, read_batch, read_catalog};
 use crate::kv::dump::replay::{Replay, summarize};
+use crate::kv::rdb::dump_libraries;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::destination::Contents;
 use crate::transfer::loader::{Incoming, Loader, Rejection};
@@ -93,7 +94,7 @@ impl Restore<'_> {
                     &mut restored,
                 )
             });
-            result.map_err(|error| match restored.selected {
+            result.map_err(|error| match restored.selected + restored.libraries.selected {
                 1.. if client.is_some() => error.context("the restore is incomplete, and safe to repeat"),
                 _ => unchanged(error),
             })?;
@@ -205,6 +206,17 @@ impl Restore<'_> {
             is_whole: !published.control.whole_uses.is_empty(),
         };
         (self.prepare)(&contents)?;
+
+        let mut after = None;
+        while let Some((owner, catalog)) = read_catalog(snapshot, after)? {
+            if cut.slots.contains(owner.home_slot()) {
+                let client = loader.as_ref().map(|loader| loader.client);
+                let dump = dump_libraries(catalog.sources());
+                self.options.restore_libraries(client, owner, dump, &mut restored.libraries, self.reject)?;
+            }
+            after = Some(owner);
+        }
+
         let counters = published.counters;
         let verb = if loader.is_some() { "restoring" } else { "reading" };
         let bar = (self.progress)(&format!("{verb} group {}", cut.chain.timeline.group), counters.bytes);

@@ -1,0 +1,48 @@
+//! Writes libraries of functions into a cluster.
+
+use super::loader::encode;
+use crate::client::Client;
+use crate::cluster::topology::SavedDatabases;
+use crate::error::{ErrorCode, Result};
+use crate::kv::dump::load::LoadStep;
+use crate::kv::libraries::LibraryOwner;
+use crate::kv::types::function::{Edit, Update};
+
+/// Returns the owner whose libraries correspond to those of a Redis server, if that server corresponds to `database`, or to
+/// the whole cluster.
+///
+/// # Errors
+///
+/// Fails if the cluster is unavailable.
+pub fn owner_for(client: &Client, database: Option<u8>) -> Result<LibraryOwner> {
+    let Some(database) = database else { return Ok(LibraryOwner::Cluster) };
+    let has_tokens = match client.save_databases::<SavedDatabases>() {
+        // Only an admin sees the tokens. A name suggests that `database create` has issued one.
+        Err(error) if error.code() == ErrorCode::Forbidden => {
+            client.cached_view().databases.get(&database).is_some_and(|settings| settings.name.is_some())
+        }
+        saved => saved?.tokens.iter().any(|token| token.database == database),
+    };
+    Ok(if has_tokens { LibraryOwner::Database(database) } else { LibraryOwner::Cluster })
+}
+
+/// Applies `edit` to the libraries of `owner`. This is safe to repeat. Returns the reason if the cluster rejects it. See
+/// [`Update::import`].
+///
+/// # Errors
+///
+/// Fails if the cluster is unavailable.
+pub(super) fn apply(
+    client: &Client,
+    owner: LibraryOwner,
+    edit: Edit,
+    import: Option<u32>,
+) -> Result<Option<String>> {
+    let mut load = Vec::new();
+    encode(&LoadStep::Libraries(Update { owner, edit, is_repeatable: true, import }), &mut load);
+    match client.load(None, &load, None) {
+        Ok(_) => Ok(None),
+        Err(error) if error.is_transient() => Err(error),
+        Err(error) => Ok(Some(crate::encoding::text::sanitize(&error.summary()))),
+    }
+}
