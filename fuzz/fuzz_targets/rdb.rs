@@ -1,7 +1,7 @@
 //! Fuzzes the decoder for RDB files and the payloads of `RESTORE`.
 #![no_main]
 
-use catstore::internals::kv::rdb::{DecodeError, FileReader, Record, read_payload};
+use catstore::internals::kv::rdb::{DecodeError, FileReader, Record, read_libraries, read_payload};
 use libfuzzer_sys::fuzz_target;
 use std::io::Cursor;
 
@@ -18,6 +18,7 @@ fn read_file(bytes: &[u8]) -> Result<(), DecodeError> {
 
 fuzz_target!(|bytes: &[u8]| {
     let _ = read_file(bytes);
+    let _ = read_libraries(bytes, 1 << 20, 4096);
     // Mutated inputs rarely have a valid checksum, so the trailer is left out. The versions are of Redis and Valkey.
     for version in [12, 80] {
         let _ =

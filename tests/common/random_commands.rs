@@ -220,6 +220,11 @@ const SCRIPT_COMMANDS: &[&str] = &[
     "SCRIPT FLUSH|LOAD+return(1)|LOAD+return(2)|EXISTS+$digest+x",
     "EVALSHA|EVALSHA_RO $digest 0",
     "EVAL $script 0 DBSIZE|SCAN+0+MATCH+k0+COUNT+1000",
+    "FUNCTION LOAD ?REPLACE|x $library",
+    "FUNCTION LOAD REPLACE $library ; FCALL|FCALL_RO run|RUN|read 0 GET|INCR|DEL|NOSUCHCOMMAND|FCALL $key",
+    "FCALL|FCALL_RO echo|missing 0|1 $key ?$value",
+    "FUNCTION DELETE+one|DELETE+two|DELETE+ONE|FLUSH|FLUSH+x|STATS|KILL|RESTORE+x|RESTORE+x+y",
+    "FUNCTION LIST ?WITHCODE|x ?LIBRARYNAME+T*|LIBRARYNAME",
 ];
 /// Commands for collections that grow past every threshold: packing, the levels of a tree, overflow rows, background
 /// deletion, moving members, long transactions and streamed replies. A leading `~` repeats an item.
@@ -356,6 +361,20 @@ fn argument(rng: &mut Rng, template: &str) -> String {
                 "return redis.call(unpack(ARGV))",
                 "return {redis.pcall(unpack(ARGV))}",
                 "redis.setresp(3) return {pcall(redis.call, unpack(ARGV))}",
+            ],
+        ),
+        "$library" => pick(
+            rng,
+            &[
+                "#!lua name=one\nredis.register_function('run', function(_, args) return redis.call(unpack(args)) end)",
+                "#!lua name=one\nredis.register_function('echo', function(...) return {...} end)",
+                "#!LUA name=two\nredis.register_function('echo', function(keys) return keys end)",
+                "#!lua name=two\nredis.register_function{function_name = 'read', flags = {'allow-stale', 'no-writes'},\n\
+                 description = 'text', callback = function(_, args) return redis.call(unpack(args)) end}",
+                "#!lua name=one\nredis.register_function('run')",
+                "#!lua name=two\nreturn redis.call",
+                "#!lua name=three\n",
+                "#!lua\n",
             ],
         ),
         // The SHA-1 of `return(1)`.

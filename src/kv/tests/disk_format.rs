@@ -5,9 +5,11 @@
 use super::*;
 use crate::api::{Condition, DatabasePolicy, Layout, MigrationTask};
 use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
+use crate::kv::libraries::{Catalog, FunctionInfo, Library, LibraryOwner};
 use crate::kv::migration::Step;
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction};
 use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, TransferPosition};
+use crate::kv::types::function::{CopyStep, FunctionCommand};
 use crate::kv::types::script_call::parse_script_call;
 use crate::store::disk::SystemDisk;
 use crate::store::log::{LogWrite, RaftLog as _, SEGMENT_SIZE};
@@ -176,6 +178,11 @@ fn keyspace() -> Vec<String> {
     transcript.run("A throttle", migrate(Step::Throttle { id: 1, limit: 9, duration_ms: 100 }));
     transcript.run("The freeze", migrate(Step::Freeze(1)));
     transcript.run("The end of the migration", migrate(Step::Finish(1)));
+
+    let function = FunctionInfo { name: "function".into(), description: Some("text".into()), flags: 1 };
+    let library = Library { source: "source".into(), functions: vec![function], import: Some(3) };
+    let catalog = Catalog { version: 2, libraries: [("library".into(), library)].into() };
+    transcript.run("Libraries", FunctionCommand::Copy(LibraryOwner::Cluster, CopyStep::Install(catalog)));
 
     let missing =
         keys::ROW_KINDS.iter().map(|kind| kind.name).filter(|name| !transcript.seen_kinds.contains(name));

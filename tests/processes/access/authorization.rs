@@ -109,7 +109,7 @@ fn every_http_endpoint_enforces_its_role() {
 /// Comma-separated commands, in which `K` stands for a key.
 const READ_COMMANDS: &str = "\
     asking,client id,cluster info,command count,config get save,dbsize,discard,echo x,exec,exists app/a K,\
-    expiretime K,function flush,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
+    expiretime K,function list,fcall_ro f 1 K,get K,getrange K 0 1,info,keys K*,latency latest,memory usage K,\
     mget app/a K,multi,pexpiretime K,ping,pttl K,randomkey,readonly,readwrite,role,scan 0 match K*,\
     script flush,select 1,strlen K,substr K 0 1,time,touch K,ttl K,type K,unwatch,wait 0 0,watch app/a K,\
     eval_ro LUA 1 K x,evalsha_ro SHA 1 K x,acl whoami,hello 2,monitor,slowlog get,\
@@ -129,7 +129,7 @@ const READ_COMMANDS: &str = "\
 /// The blocking commands follow an `MSET`, so they fail with a type error instead of blocking.
 const WRITE_COMMANDS: &str = "\
     append K x,copy K app/a,copy app/a K db 2,decr K,decrby K 1,del app/a K,delex K,eval LUA 1 K x,\
-    evalsha SHA 1 K x,expire K 9,expireat K 9,flushall,flushdb,getdel K,getex K,getset K x,incr K,\
+    evalsha SHA 1 K x,expire K 9,expireat K 9,fcall f 1 K,function flush,flushall,flushdb,getdel K,getex K,getset K x,incr K,\
     incrby K 1,incrbyfloat K 1,mset app/a x K x,msetnx app/a x K x,persist K,pexpire K 9,pexpireat K 9,\
     psetex K 9 x,rename app/a K,renamenx K app/a,set K x,setex K 9 x,setnx K x,setrange K 0 x,unlink K,\
     move K 1,publish K x,mset app/a x K x,blmove K app/a left left 1,blmove app/a K left left 1,\
@@ -172,7 +172,10 @@ fn every_redis_command_enforces_its_role() {
         for key in ["app/k", "other"] {
             let command =
                 line.replace('K', key).replace("LUA", LUA).replace("SHA", &String::from_utf8_lossy(&sha));
-            let is_outside = command.contains("other") || line.starts_with("flush") || line == "dbsize";
+            let is_outside = command.contains("other")
+                || line.starts_with("flush")
+                || line == "function flush"
+                || line == "dbsize";
             assert!(fails_with(&mut log_in(node, "wrong"), &command, "NOAUTH"), "{command}");
             for (token, rank, is_unrestricted) in TOKENS {
                 let is_allowed = rank >= required_rank && (is_unrestricted || !is_outside);

@@ -20,7 +20,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
     ("BGSAVE LASTSAVE PSYNC REPLCONF SAVE SYNC", "it concerns the files of the server"),
     ("ACL AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
-    ("ASKING READONLY READWRITE FUNCTION", "it is accepted without effect"),
+    ("ASKING READONLY READWRITE", "it is accepted without effect"),
 ];
 
 /// The fields of `XINFO` whose values are times or details of the encoding, and those that Redis 7.4 lacks.
@@ -138,6 +138,7 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
             "KEYS" | "HKEYS" | "HVALS" | "SMEMBERS" | "SPOP" | "SRANDMEMBER" | "SUNION" | "SINTER" | "SDIFF",
             _,
         ) => reply.sorted(1),
+        ("FUNCTION", _) if has("LIST") => reply.sorted(1),
         ("PUBSUB", _) if has("CHANNELS") => reply.sorted(1),
         // Redis keeps the order only of a sorted set that has always been small.
         ("ZSCAN", _) if has("kept") => reply.clone(),
@@ -146,7 +147,7 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
             Frame::Aggregate(*kind, items.iter().map(|item| item.sorted(width)).collect())
         }
         // Redis converts 2^63 to an integer with a C cast, whose result depends on the CPU.
-        ("EVAL" | "EVAL_RO", _) => reply.map_scalars(&|kind, bytes| match (kind, bytes) {
+        ("EVAL" | "EVAL_RO" | "FCALL", _) => reply.map_scalars(&|kind, bytes| match (kind, bytes) {
             (':', b"-9223372036854775808") => i64::MAX.to_string().into(),
             _ => bytes.into(),
         }),
@@ -217,7 +218,7 @@ fn show(command: &[String]) -> String {
 
 /// Returns commands that read all the data.
 fn dump() -> Vec<Command> {
-    let mut commands = Vec::new();
+    let mut commands = vec![vec!["FUNCTION", "LIST", "WITHCODE"]];
     for database in DATABASES {
         commands.extend([vec!["SELECT", database], vec!["KEYS", "*"]]);
         commands.extend(STREAM_KEYS.map(|key| vec!["XINFO", "STREAM", key, "FULL", "COUNT", "0"]));

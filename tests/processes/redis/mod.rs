@@ -6,6 +6,7 @@ mod caching;
 mod computed_values;
 mod differential;
 mod field_expiry;
+mod functions;
 mod keyspace;
 mod limits;
 mod linearizability;

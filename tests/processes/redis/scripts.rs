@@ -1,6 +1,7 @@
 //! Lua scripts on running nodes: routing, the script cache, limits, and `--no-scripts`. The unit tests of `kv`
 //! cover the sandbox itself.
 
+use super::functions::{library, load};
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{
     BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER,
@@ -95,6 +96,8 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
     ] {
         let script = format!("redis.call('set', 'k', 1) {attack}");
         redis.call(&["EVAL", &script, "0"]).assert_error("nothing was written");
+        load(&mut redis, "attack", &script);
+        redis.query("FCALL attack 0").unwrap().assert_error("nothing was written");
         assert_eq!(redis.query("EXISTS k").unwrap(), Value::Integer(0));
         assert_eq!(redis.query("SET other 1").unwrap(), Value::ok());
     }
@@ -124,6 +127,8 @@ fn a_script_that_breaks_the_compiler_fails_alone() {
                 wait_until("the compiler gives up", || Some(redis.call(command)).filter(is_final))
             };
             refusal(&mut redis, &["SCRIPT", "LOAD", source]).assert_error("too complex");
+            refusal(&mut redis, &["FUNCTION", "LOAD", &format!("#!lua name=x\n{source}")])
+                .assert_error("nothing was written");
             for command in ["EVAL", "EVAL_RO"] {
                 refusal(&mut redis, &[command, source, "0"]).assert_error("too complex");
                 redis
@@ -146,11 +151,20 @@ fn hostile_scripts_need_at_most_half_of_the_native_stack() {
     let server = spec.env("RUST_MIN_STACK", "1048576").spawn();
     let mut redis = connect(&server);
     for source in include_str!("../../hostile-scripts.txt").lines() {
-        for command in ["EVAL", "EVAL_RO"] {
-            let reply = format!("{:?}", redis.call(&[command, source, "0"]));
+        let as_body = format!("#!lua name=body\n{source}");
+        let as_function = library("hostile", source);
+        let commands: [&[&str]; 5] = [
+            &["EVAL", source, "0"],
+            &["EVAL_RO", source, "0"],
+            &["FUNCTION", "LOAD", &as_body],
+            &["FUNCTION", "LOAD", "REPLACE", &as_function],
+            &["FCALL", "hostile", "0"],
+        ];
+        for command in commands {
+            let reply = format!("{:?}", redis.call(command));
             println!("{source:.70} => {reply:.130}");
             assert!(
-                !reply.contains("engine failed") && !reply.contains("(new function)"),
+                !reply.contains("engine failed") && !reply.contains("Error compiling"),
                 "{source}: {reply}"
             );
         }
@@ -295,6 +309,8 @@ fn scripts_can_be_disabled() {
     let cluster = Cluster::start_with(&["--no-scripts"]);
     for node in [cluster.gateway(), &cluster.server] {
         connect(node).call(&["EVAL", "return 1", "0"]).assert_error("--no-scripts");
+        connect(node).call(&["FUNCTION", "LOAD", &library("f", "")]).assert_error("--no-scripts");
+        connect(node).call(&["FCALL", "f", "0"]).assert_error("--no-scripts");
     }
     connect(&cluster.server).call(&["SCRIPT", "LOAD", "return 1"]).assert_error("--no-scripts");
 }
