@@ -32,9 +32,15 @@ impl From<DecodeError> for Error {
             DecodeError::Malformed(reason) => {
                 Error::new(ErrorCode::Corrupt, format!("the RDB file is corrupt: {reason}"))
             }
+            DecodeError::Obsolete(what) => {
+                Error::new(ErrorCode::Corrupt, format!("the RDB file has {what}, which is too old"))
+                    .hint("delete that in the server that wrote the file, and save it again")
+            }
             DecodeError::Unknown(what) => {
                 Error::new(ErrorCode::Corrupt, format!("the RDB file has {what}, which is not supported"))
-                    .hint("it was written by a newer server than this version of catstore knows")
+                    .hint(
+                        "it is damaged, or was written by a newer server than this version of catstore knows",
+                    )
             }
         }
     }

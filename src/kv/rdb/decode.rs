@@ -20,12 +20,17 @@ pub(super) fn read_value<E: From<DecodeError>>(
     sink: &mut Sink<'_, E>,
 ) -> Result<(), E> {
     let out = &mut Output { sink, is_rejected: false, max_bytes };
-    let is_shared = value_type <= types::STREAM_3;
-    let is_known = is_shared || (dialect == Dialect::Valkey) == (value_type == types::VALKEY_HASH_WITH_TTLS);
     let unknown = || DecodeError::Unknown(format!("the type {value_type}"));
-    if !is_known {
-        return Err(unknown().into());
-    }
+    // Expiry times that count from 1 are absolute.
+    let (value_type, first_expiry) = match (dialect, value_type) {
+        (Dialect::Redis, types::HASH_WITH_TTLS_PRERELEASE) => (types::HASH_WITH_TTLS, 1),
+        (Dialect::Redis, types::HASH_LISTPACK_WITH_TTLS_PRERELEASE) => (types::HASH_LISTPACK_WITH_TTLS, 1),
+        (Dialect::Redis, types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS) => {
+            (value_type, u64::from_le_bytes(input.array().map_err(DecodeError::from)?))
+        }
+        (Dialect::Redis, _) | (Dialect::Valkey, ..=types::VALKEY_HASH_WITH_TTLS) => (value_type, 1),
+        (Dialect::Valkey, _) => return Err(unknown().into()),
+    };
     let key_type = match value_type {
         types::STRING => KeyType::String,
         types::LIST | types::LIST_ZIPLIST | types::LIST_ZIPLISTS | types::LIST_LISTPACKS => KeyType::List,
@@ -34,12 +39,15 @@ pub(super) fn read_value<E: From<DecodeError>>(
         | types::SORTED_SET_TEXT
         | types::SORTED_SET_ZIPLIST
         | types::SORTED_SET_LISTPACK => KeyType::SortedSet,
-        types::HASH | types::HASH_ZIPLIST | types::HASH_LISTPACK => KeyType::Hash,
+        types::HASH | types::HASH_ZIPMAP | types::HASH_ZIPLIST | types::HASH_LISTPACK => KeyType::Hash,
         types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS | types::VALKEY_HASH_WITH_TTLS => {
             KeyType::Hash
         }
         types::STREAM_1 | types::STREAM_2 | types::STREAM_3 | types::STREAM_4 | types::STREAM_5 => {
             KeyType::Stream
+        }
+        types::MODULE_PRERELEASE => {
+            return Err(DecodeError::Obsolete("a value of a module from before Redis 4.0").into());
         }
         types::MODULE => {
             out.reject(format!("it has the module type {}", module_name(input.length()?)))?;
@@ -49,18 +57,13 @@ pub(super) fn read_value<E: From<DecodeError>>(
         _ => return Err(unknown().into()),
     };
     out.send(Part::Begin(key_type))?;
-    let first_expiry = match value_type {
-        types::HASH_WITH_TTLS | types::HASH_LISTPACK_WITH_TTLS => {
-            u64::from_le_bytes(input.array().map_err(DecodeError::from)?)
-        }
-        _ => 0,
-    };
     if key_type == KeyType::Stream {
         return stream::read(input, value_type, spool, out);
     }
     match value_type {
         types::STRING => read_string(input, out),
         types::SET_INTSET => read_integers(input, out),
+        types::HASH_ZIPMAP => read_zipmap(input, out),
         types::LIST_ZIPLIST | types::SORTED_SET_ZIPLIST | types::HASH_ZIPLIST => {
             read_compact(Values::open(input.text()?, Layout::Ziplist, max_bytes)?, key_type, false, out)
         }
@@ -117,6 +120,40 @@ fn read_integers<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'
     ensure([2, 4, 8].contains(&width) && count > 0, "a set of integers has an invalid header")?;
     (0..count).try_for_each(|_| out.item(Some(value(next(width as usize)?.to_string().into()))))?;
     Ok(ensure(text.len == 0, "a set of integers has the wrong size")?)
+}
+
+/// Reads a small hash from before Redis 2.6. See `zipmap.c` there.
+fn read_zipmap<E: From<DecodeError>>(input: &mut impl Read, out: &mut Output<'_, '_, E>) -> Result<(), E> {
+    let mut text = input.text()?;
+    // The number of fields is only a hint.
+    text.skip(1).map_err(DecodeError::from)?;
+    while let Some(name_len) = read_zipmap_length(&mut text)? {
+        let item = read_zipmap_field(&mut text, name_len, out.max_bytes)?;
+        out.item(item)?;
+    }
+    Ok(ensure(text.len == 0, "a hash has bytes after its end")?)
+}
+
+/// Returns `None` at the end of the hash.
+fn read_zipmap_length(input: &mut impl Read) -> Result<Option<u64>, DecodeError> {
+    Ok(match input.byte()? {
+        255 => None,
+        254 => Some(u32::from_le_bytes(input.array()?).into()),
+        len => Some(len.into()),
+    })
+}
+
+fn read_zipmap_field(
+    input: &mut impl Read,
+    name_len: u64,
+    max_bytes: usize,
+) -> Result<Option<Item>, DecodeError> {
+    let name = input.bounded(name_len, max_bytes)?;
+    let value_len = read_zipmap_length(input)?.ok_or(DecodeError::Malformed("a field has no value"))?;
+    let padding = input.byte()?;
+    let value = input.bounded(value_len, max_bytes)?;
+    input.skip(padding.into())?;
+    Ok(field(name, value, None))
 }
 
 fn read_compact<E: From<DecodeError>>(

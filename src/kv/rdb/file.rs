@@ -14,7 +14,7 @@ const VERSION: u16 = 10;
 /// The first version in which Redis has field TTLs.
 const FIELD_TTL_VERSION: u16 = 12;
 /// The first version with a checksum.
-const MIN_VERSION: u16 = 5;
+const CHECKSUM_VERSION: u16 = 5;
 /// The first version that is Valkey's own.
 const MIN_VALKEY_VERSION: u16 = 80;
 /// The length of the version and the checksum that end a payload.
@@ -24,6 +24,7 @@ const TRAILER_LEN: usize = 10;
 const FIRST_OPCODE: u8 = 240;
 const SLOT_SIZES: u8 = 244;
 const FUNCTION: u8 = 245;
+const FUNCTION_PRERELEASE: u8 = 246;
 const MODULE_DATA: u8 = 247;
 const IDLE_TIME: u8 = 248;
 const FREQUENCY: u8 = 249;
@@ -140,6 +141,7 @@ pub enum Record {
 pub struct FileReader<R> {
     input: Checksummed<R>,
     dialect: Dialect,
+    version: u16,
     database: u64,
 }
 
@@ -153,9 +155,8 @@ impl<R: Read> FileReader<R> {
             _ => return Err(DecodeError::Malformed("it is not an RDB file")),
         };
         match String::from_utf8_lossy(&digits).parse::<u16>() {
-            Ok(MIN_VERSION..) => Ok(FileReader { input, dialect, database: 0 }),
-            Ok(version) => Err(DecodeError::Unknown(format!("RDB version {version}"))),
-            Err(_) => Err(DecodeError::Malformed("its version is not a number")),
+            Ok(version @ 1..) => Ok(FileReader { input, dialect, version, database: 0 }),
+            _ => Err(DecodeError::Malformed("its version is invalid")),
         }
     }
 
@@ -191,6 +192,8 @@ impl<R: Read> FileReader<R> {
                     skip_module_data(input)?;
                     return Ok(Some(Record::ModuleData(name)));
                 }
+                FUNCTION_PRERELEASE => return Err(DecodeError::Obsolete("a function from before Redis 7.0")),
+                END if self.version < CHECKSUM_VERSION => return Ok(None),
                 END => {
                     let computed = input.digest.clone().finalize();
                     // A server with `rdbchecksum no` writes zero.

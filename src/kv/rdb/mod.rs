@@ -4,7 +4,7 @@
 //! small one. Input is not trusted: the reader says how large an item may be, and memory is allocated only for
 //! bytes that have arrived.
 //!
-//! The format has no specification other than `rdb.c`, `listpack.c` and `ziplist.c` in Redis. Any version since Redis 2.6
+//! The format has no specification other than `rdb.c`, `listpack.c` and `ziplist.c` in Redis. Every released version
 //! can be read. What is written has version 10, that of Redis 7.0, which later servers load too. The exception is a hash
 //! with field TTLs, which needs Redis 7.4, or the [`Dialect`] of Valkey 9.
 
@@ -42,8 +42,10 @@ pub enum DecodeError {
     Io(io::Error),
     /// The input is truncated or corrupt. Names the part that is wrong.
     Malformed(&'static str),
-    /// The input has a version, type or opcode whose layout is not known, so it cannot be skipped.
+    /// The input has a type or an opcode whose layout is not known, so it cannot be skipped.
     Unknown(String),
+    /// The input has something that only release candidates wrote, and that Redis no longer reads either.
+    Obsolete(&'static str),
 }
 
 impl From<io::Error> for DecodeError {
@@ -62,6 +64,7 @@ impl fmt::Display for DecodeError {
             DecodeError::Io(error) => error.fmt(formatter),
             DecodeError::Malformed(reason) => write!(formatter, "the data is corrupt: {reason}"),
             DecodeError::Unknown(what) => write!(formatter, "{what} is not supported"),
+            DecodeError::Obsolete(what) => write!(formatter, "{what} is obsolete"),
         }
     }
 }
@@ -86,7 +89,9 @@ mod types {
     pub const SORTED_SET_TEXT: u8 = 3;
     pub const HASH: u8 = 4;
     pub const SORTED_SET: u8 = 5;
+    pub const MODULE_PRERELEASE: u8 = 6;
     pub const MODULE: u8 = 7;
+    pub const HASH_ZIPMAP: u8 = 9;
     pub const LIST_ZIPLIST: u8 = 10;
     pub const SET_INTSET: u8 = 11;
     pub const SORTED_SET_ZIPLIST: u8 = 12;
@@ -102,6 +107,9 @@ mod types {
     /// Adds the time when each consumer was active.
     pub const STREAM_3: u8 = 21;
     pub const VALKEY_HASH_WITH_TTLS: u8 = 22;
+    /// The release candidates of Redis 7.4 did not start a hash with its first expiry time.
+    pub const HASH_WITH_TTLS_PRERELEASE: u8 = 22;
+    pub const HASH_LISTPACK_WITH_TTLS_PRERELEASE: u8 = 23;
     pub const HASH_WITH_TTLS: u8 = 24;
     pub const HASH_LISTPACK_WITH_TTLS: u8 = 25;
     /// Adds the IDs of idempotent producers.

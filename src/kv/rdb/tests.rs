@@ -46,7 +46,30 @@ fn type_22_depends_on_the_server_that_wrote_it() {
     let field =
         Item::Field { field: JsonBytes(b"f".into()), value: JsonBytes(b"v".into()), expires_at_ms: None };
     assert_eq!(decode(&body, 80).unwrap(), [Part::Begin(KeyType::Hash), Part::Item(field)]);
-    assert!(matches!(decode(&body, 12), Err(DecodeError::Unknown(_))));
+    assert!(matches!(decode(&[23], 80), Err(DecodeError::Unknown(_))));
+}
+
+#[test]
+fn old_encodings_of_hashes_are_read() {
+    for (body, expires_at_ms) in [
+        (&b"\x09\x09\x01\x01f\x01\x02v..\xff"[..], None),
+        (b"\x09\x0b\x01\xfe\x01\0\0\0f\x01\0v\xff", None),
+        (b"\x16\x01\x00\x01f\x01v", None),
+        (b"\x16\x01\x07\x01f\x01v", Some(7)),
+        (b"\x17\x0f\x0f\0\0\0\x03\0\x81f\x02\x81v\x02\x07\x01\xff", Some(7)),
+    ] {
+        let field =
+            Item::Field { field: JsonBytes(b"f".into()), value: JsonBytes(b"v".into()), expires_at_ms };
+        assert_eq!(decode(body, 12).unwrap(), [Part::Begin(KeyType::Hash), Part::Item(field)]);
+    }
+}
+
+#[test]
+fn files_have_a_checksum_from_version_5() {
+    let read = |file: &[u8]| FileReader::new(file).unwrap().next_record();
+    assert_eq!(read(b"REDIS0001\xff").unwrap(), None);
+    assert_eq!(read(b"REDIS0004\xff").unwrap(), None);
+    assert!(read(b"REDIS0005\xff").is_err());
 }
 
 #[test]
