@@ -100,6 +100,14 @@ pub fn next_commands(topology: &Topology, reports: &Reports) -> Vec<DatabaseComm
             commands.push(DatabaseCommand::FinishDrop { number, revision });
         }
     }
+    // A rebalance could take a database away again before the import that has gathered it locks it.
+    if topology.migrations.is_empty() && topology.requested_rebalance.is_none() {
+        for (&number, settings) in &topology.databases {
+            if settings.temporary_pin && !is_moving(topology, number) {
+                commands.push(DatabaseCommand::EndTemporaryPin { number });
+            }
+        }
+    }
     for part in reports.values().flat_map(|group| &group.leader).flat_map(|leader| &leader.databases) {
         if part.revision > topology.settings_of(part.number).policy.revision {
             commands.push(DatabaseCommand::Supersede { number: part.number, revision: part.revision });

@@ -114,6 +114,9 @@ pub struct DatabaseChange {
     /// The ID of the group to keep it in.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub pinned_to: Option<Option<u32>>,
+    /// Whether that pin is [temporary](DatabaseSettings::temporary_pin).
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub temporary_pin: bool,
     /// The layout of database 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub layout: Option<Layout>,
@@ -131,7 +134,10 @@ impl DatabaseChange {
     /// Returns `settings` with this change, and with the same revision.
     pub fn applied_to(&self, mut settings: DatabaseSettings) -> DatabaseSettings {
         settings.name = self.name.clone().or(settings.name);
-        settings.pinned_to = self.pinned_to.unwrap_or(settings.pinned_to);
+        if let Some(group) = self.pinned_to {
+            settings.pinned_to = group;
+            settings.temporary_pin = self.temporary_pin && group.is_some();
+        }
         let policy = &mut settings.policy;
         policy.max_size = self.max_size.unwrap_or(policy.max_size);
         policy.evict = self.evict.unwrap_or(policy.evict);

@@ -40,6 +40,9 @@ pub struct DatabaseSettings {
     pub name: Option<String>,
     /// The ID of the group that the database is pinned to. In database 0, it requires [`Layout::Whole`].
     pub pinned_to: Option<u32>,
+    /// Whether the masters remove the pin once the database is in that group, and nothing else moves.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub temporary_pin: bool,
     /// The limit, and what happens there.
     pub policy: DatabasePolicy,
     /// How often a database with this number has been dropped. Its tokens see nothing of earlier generations.

@@ -50,6 +50,10 @@ pub enum DatabaseCommand {
     },
     /// Sets up those of the saved databases whose numbers and names are free.
     Restore(SavedDatabases),
+    /// Removes a pin, if it is still a temporary one.
+    EndTemporaryPin {
+        number: u8,
+    },
 }
 
 /// What a backup keeps of the topology.
@@ -192,6 +196,14 @@ impl Topology {
                 self.databases.insert(*number, settings);
             }
             DatabaseCommand::Restore(saved) => self.restore_databases(saved)?,
+            DatabaseCommand::EndTemporaryPin { number } => {
+                if let Some(settings) = self.databases.get_mut(number)
+                    && settings.temporary_pin
+                {
+                    settings.pinned_to = None;
+                    settings.temporary_pin = false;
+                }
+            }
         }
         Ok(())
     }

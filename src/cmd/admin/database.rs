@@ -236,6 +236,7 @@ impl SetArgs {
             max_size: self.max_size.map(|limit| limit.0),
             evict: (self.evict || self.no_evict).then_some(self.evict),
             pinned_to: (group.is_some() || self.unpin).then_some(group),
+            temporary_pin: false,
             layout: self.whole.then_some(Layout::Whole).or(self.spread.then_some(Layout::Spread)),
             if_revision: Some(database.settings.policy.revision),
         };

@@ -162,6 +162,7 @@ impl<'a> Destination<'a> {
     }
 
     /// Moves the empty `databases` into one group, and keeps them there while `lock` runs. A pin of the operator is kept.
+    /// If this process dies, the masters remove its pins.
     pub fn gather(&self, databases: Databases, lock: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let view = self.client.cluster()?;
         let pinned = databases.iter().find_map(|number| self.settings.of(number).pinned_to);
@@ -170,7 +171,8 @@ impl<'a> Destination<'a> {
         let group = pinned.or(view.slots.owners_of(first).pop_first());
         let must_move = |number: &u8| {
             let settings = self.settings.of(*number);
-            let is_free = settings.pinned_to.is_none() && settings.policy.layout != Layout::Spread;
+            let is_free = (settings.pinned_to.is_none() || settings.temporary_pin)
+                && settings.policy.layout != Layout::Spread;
             is_free && !view.slots.owners_of(*number).into_iter().eq(group)
         };
         let moving: Vec<u8> = databases.iter().filter(must_move).collect();
@@ -179,7 +181,12 @@ impl<'a> Destination<'a> {
                 let layout = (number == 0).then_some(Layout::Whole);
                 self.client.set_database(
                     number,
-                    &DatabaseChange { pinned_to: Some(group), layout, ..DatabaseChange::default() },
+                    &DatabaseChange {
+                        pinned_to: Some(group),
+                        temporary_pin: true,
+                        layout,
+                        ..DatabaseChange::default()
+                    },
                 )?;
             }
             Ok(())
@@ -192,9 +199,8 @@ impl<'a> Destination<'a> {
             lock()
         };
         let locked = move_and_lock();
-        if let Err(error) = pin(None) {
-            output::eprint_line(format!("warning: some databases may still be pinned: {error}"));
-        }
+        // This also calls off the moves that have not begun.
+        let _ = pin(None);
         locked
     }
 }

@@ -365,6 +365,9 @@ fn describe(topology: &Topology, reports: &Reports, command: &TopologyCommand) -
             "the latest settings of database {} were lost; it has earlier ones, without eviction",
             topology.database_label(*number)
         ),
+        TopologyCommand::Database(DatabaseCommand::EndTemporaryPin { number }) => {
+            format!("database {} has moved, and is no longer pinned", topology.database_label(*number))
+        }
         other => format!("topology change: {other:?}"),
     }
 }

@@ -273,3 +273,18 @@ fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
     let first = settings(&cluster.server, 0);
     assert_eq!(json!([groups(), first["policy"]["layout"], first["pinned_to"]]), json!([1, "whole", null]));
 }
+
+#[test]
+fn killed_import_leaves_no_pin() {
+    let cluster = Cluster::start();
+    let (_redis, port) = start_redis_server(&cluster.env, "redis-server", &[]);
+    let _other = cluster.add_group();
+    run(&cluster, "rebalance", 0);
+    let import = spawn(&cluster, &format!("import redis://127.0.0.1:{port} --follow"));
+    // The layout is set together with the pin.
+    wait_until("the import gathers", || {
+        (settings(&cluster.server, 0)["policy"]["layout"] == "whole").then_some(())
+    });
+    drop(import);
+    wait_until("the pin is gone", || settings(&cluster.server, 0)["pinned_to"].is_null().then_some(()));
+}
