@@ -71,6 +71,14 @@ pub enum BitOperator {
     Xor,
     /// `NOT`, which has one operand.
     Not,
+    /// `DIFF`: the bits that only the first operand has.
+    OnlyFirst,
+    /// `DIFF1`: the bits that only the other operands have.
+    OnlyOthers,
+    /// `ANDOR`: the bits that the first operand shares with any other.
+    FirstAndOthers,
+    /// `ONE`: the bits that exactly one operand has.
+    ExactlyOne,
 }
 
 /// An access to an integer within a string.
@@ -203,6 +211,13 @@ fn parse_combine(args: &Args<'_>) -> ParseResult {
         "AND" => BitOperator::And,
         "OR" => BitOperator::Or,
         "XOR" => BitOperator::Xor,
+        name @ ("DIFF" | "DIFF1" | "ANDOR") if args.len() == 4 => {
+            return Err(format!("ERR BITOP {name} must be called with at least two source keys.").into());
+        }
+        "DIFF" => BitOperator::OnlyFirst,
+        "DIFF1" => BitOperator::OnlyOthers,
+        "ANDOR" => BitOperator::FirstAndOthers,
+        "ONE" => BitOperator::ExactlyOne,
         "NOT" if args.len() == 4 => BitOperator::Not,
         "NOT" => return Err(CommandError::new("ERR BITOP NOT must be called with a single source key.")),
         _ => return Err(SYNTAX),
@@ -437,6 +452,8 @@ fn combine(
     sources: &[Key],
 ) -> Result<Reply, Failure> {
     let mut result = BTreeMap::<u64, Vec<u8>>::new();
+    // Some operators also keep the bits of the first operand, or those that any operand has had.
+    let mut remembered = BTreeMap::<u64, Vec<u8>>::new();
     let mut length = 0;
     for (index, key) in sources.iter().enumerate() {
         let entry = txn.lookup_string(key)?;
@@ -461,10 +478,28 @@ fn combine(
             match operator {
                 BitOperator::And | BitOperator::Or => pairs.for_each(|(target, byte)| *target |= byte),
                 BitOperator::Xor | BitOperator::Not => pairs.for_each(|(target, byte)| *target ^= byte),
+                BitOperator::OnlyFirst if index == 0 => pairs.for_each(|(target, byte)| *target = *byte),
+                BitOperator::OnlyFirst => pairs.for_each(|(target, byte)| *target &= !byte),
+                BitOperator::OnlyOthers | BitOperator::FirstAndOthers | BitOperator::ExactlyOne => {
+                    let masks = remembered.entry(offset).or_default();
+                    masks.resize(masks.len().max(block.len()), 0);
+                    for ((target, byte), mask) in pairs.zip(masks) {
+                        if operator == BitOperator::ExactlyOne {
+                            *target = (*target & !byte) | (byte & !*mask);
+                            *mask |= byte;
+                        } else if index == 0 {
+                            *mask = *byte;
+                        } else if operator == BitOperator::OnlyOthers {
+                            *target |= byte & !*mask;
+                        } else {
+                            *target |= byte & *mask;
+                        }
+                    }
+                }
             }
             ControlFlow::Continue(())
         })?;
-        txn.check_work(result.values().map(|block| block.len() as u64).sum())?;
+        txn.check_work(result.values().chain(remembered.values()).map(|block| block.len() as u64).sum())?;
     }
     let entry = txn.lookup(destination)?;
     if length == 0 {

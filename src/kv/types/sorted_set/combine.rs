@@ -34,12 +34,18 @@ pub enum Aggregate {
     Min,
     /// The highest score.
     Max,
+    /// The sum of the weights.
+    Count,
 }
 
 impl Aggregate {
+    fn weigh(self, score: f64, weight: f64) -> f64 {
+        if self == Self::Count { weight } else { score * weight }
+    }
+
     fn apply(self, total: f64, score: f64) -> f64 {
         match self {
-            Self::Sum => zero_if_nan(total + score),
+            Self::Sum | Self::Count => zero_if_nan(total + score),
             Self::Min if score < total => score,
             Self::Max if score > total => score,
             Self::Min | Self::Max => total,
@@ -147,7 +153,7 @@ fn union(txn: &Txn<'_>, inputs: &[Weighted<'_>], aggregate: Aggregate) -> Result
     let mut scores = HashMap::<Blob, f64>::new();
     for (input, weight) in inputs {
         input.for_each(txn, |member| {
-            let score = zero_if_nan(member.score * weight);
+            let score = zero_if_nan(aggregate.weigh(member.score, *weight));
             match scores.get_mut(&member.name) {
                 Some(total) => *total = aggregate.apply(*total, score),
                 None => drop(scores.insert(keep(txn, member)?.name, score)),
@@ -167,10 +173,10 @@ fn intersection(
 ) -> Result<Vec<Member>, Failure> {
     let mut members = Vec::new();
     smallest.for_each(txn, |Member { name, score }| {
-        let mut total = zero_if_nan(score * weight);
+        let mut total = zero_if_nan(aggregate.weigh(score, *weight));
         for (input, weight) in others {
             let Some(score) = input.score(txn, &name)? else { return Ok(ControlFlow::Continue(())) };
-            total = aggregate.apply(total, score * weight);
+            total = aggregate.apply(total, aggregate.weigh(score, *weight));
         }
         members.push(keep(txn, Member { name, score: total })?);
         Ok(if (members.len() as u64) < limit { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })

@@ -480,6 +480,7 @@ fn parse_combine_options(
                     "SUM" => Aggregate::Sum,
                     "MIN" => Aggregate::Min,
                     "MAX" => Aggregate::Max,
+                    "COUNT" => Aggregate::Count,
                     _ => return Err(SYNTAX),
                 };
             }
