@@ -180,7 +180,7 @@ impl Args {
         }
         let mut import = self.import(address, source.database)?;
         let mut session = source.connect()?;
-        let mut survey = survey(&mut session)?;
+        let mut survey = survey(&mut session, import.selection.database.is_some())?;
         import.is_shard = survey.is_shard;
         let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
         let skew = client.as_ref().and_then(|client| compare_clocks(client, &mut session).err());

@@ -406,7 +406,8 @@ fn parse_ttl_option(
     if unit.is_none() && option != flag {
         return Ok(None);
     }
-    if ttl.is_some() {
+    // Valkey lets a repeated option replace the earlier one.
+    if ttl.is_some() && !args.is_replicated {
         return Err(format!("ERR Only one of EX, PX, EXAT, PXAT or {flag} arguments can be specified").into());
     }
     let Some(unit) = unit else {
@@ -429,24 +430,26 @@ fn parse_field_expiry(args: &Args<'_>, index: usize, unit: TimeUnit) -> Result<E
         Expiry::In(delay) => delay.saturating_add(args.now_ms()),
         Expiry::At(time) => time,
     };
-    if time <= MAX_EXPIRY_MS { Ok(expiry) } else { Err(args.invalid_expiry()) }
+    // Valkey allows later times, which are shortened when they are stored.
+    if time <= MAX_EXPIRY_MS || args.is_replicated { Ok(expiry) } else { Err(args.invalid_expiry()) }
 }
 
 /// `HEXPIRE key time [NX | XX | GT | LT] FIELDS count field [field ...]` and its variants.
 fn parse_expire(args: &Args<'_>, unit: TimeUnit) -> ParseResult {
     const FLAGS: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let expiry = parse_field_expiry(args, 2, unit)?;
-    let mut chosen = None;
+    let mut chosen = [false; FLAGS.len()];
     let list = FieldList::NAMES_TO_EXPIRE.parse(args, 3, |index| {
         let option = args.option(index);
-        let Some(flag) = FLAGS.into_iter().find(|flag| *flag == option) else { return Ok(None) };
-        if chosen.is_some_and(|earlier| earlier != flag) {
+        let Some(flag) = FLAGS.iter().position(|flag| *flag == option) else { return Ok(None) };
+        // Valkey allows `XX` together with `GT` or `LT`.
+        if !chosen[flag] && chosen.contains(&true) && !args.is_replicated {
             return Err(CommandError::new("ERR Multiple condition flags specified"));
         }
-        chosen = Some(flag);
+        chosen[flag] = true;
         Ok(Some(1))
     })?;
-    let [nx, xx, gt, lt] = FLAGS.map(|flag| chosen == Some(flag));
+    let [nx, xx, gt, lt] = chosen;
     let fields = list.map(|index| args.blob(index)).collect();
     Ok(HashCommand::Expire { key: args.key(1)?, fields, expiry, flags: ExpireFlags { nx, xx, gt, lt } }
         .into())

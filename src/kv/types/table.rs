@@ -132,7 +132,8 @@ pub fn parse_replicated(database: u8, arguments: &[Bytes]) -> Result<Option<Comm
         return Err(wrong_arity(spec.name));
     }
     let command = (spec.parse)(&args)?;
-    if command.is_read() || matches!(command, Command::Publish(_)) {
+    // `Command::is_read` also holds for a write that will only report its invalid option.
+    if spec.flags.contains("readonly") || matches!(command, Command::Publish(_)) {
         return Ok(None);
     }
     Ok(Some(command))

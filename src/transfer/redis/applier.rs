@@ -4,7 +4,7 @@
 //! side therefore applies nothing twice. A batch ends within a `MULTI` only at a flush or a change of libraries, or if
 //! it would be too large.
 
-use super::Import;
+use super::{Import, conditions};
 use crate::access::Databases;
 use crate::client::Client;
 use crate::encoding::codec::Blob;
@@ -18,6 +18,7 @@ use crate::transfer::lock::{self, HeldLock, persist};
 use crate::transfer::rdb::Imported;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::io;
 
 /// A batch is sent at these sizes.
@@ -100,7 +101,7 @@ impl Import<'_> {
         let includes = |database: u64| self.selection.target(database).is_some();
         // The index of the database that the command writes to, if it names one.
         let destination = match &name[..] {
-            b"" | b"ping" | b"replconf" | b"script" => return Ok(Action::Skip),
+            b"" | b"pfdebug" | b"ping" | b"replconf" | b"script" => return Ok(Action::Skip),
             b"function" => {
                 return Edit::parse_replicated(&command)
                     .map(Action::Libraries)
@@ -193,6 +194,8 @@ pub struct Applier<'a> {
     /// The indexes in `pending` at which a batch may begin without dividing a `MULTI`.
     boundaries: Vec<usize>,
     pub is_in_multi: bool,
+    /// The conditions that the operator has been warned of.
+    unknown_conditions: BTreeSet<&'static str>,
 }
 
 impl<'a> Applier<'a> {
@@ -238,6 +241,7 @@ impl<'a> Applier<'a> {
             pending: Vec::new(),
             boundaries: Vec::new(),
             is_in_multi: false,
+            unknown_conditions: BTreeSet::new(),
         })
     }
 
@@ -273,7 +277,14 @@ impl<'a> Applier<'a> {
     }
 
     /// Adds the `command` that ends at `offset`, and sends the batch if it is full.
-    pub fn push(&mut self, command: Vec<Bytes>, offset: u64) -> Result<()> {
+    pub fn push(&mut self, mut command: Vec<Bytes>, offset: u64) -> Result<()> {
+        if let Some(name) = conditions::remove_unknown(&mut command)
+            && self.unknown_conditions.insert(name)
+        {
+            (self.import.report)(&format!(
+                "warning: an application uses `{name}`; its writes are copied, but catstore lacks that option"
+            ));
+        }
         let action = self.import.interpret(&mut self.position.selected, command);
         if action.is_err() && !self.is_in_multi {
             self.commit()?;

@@ -2,9 +2,9 @@
 //!
 //! The files are read twice, so that a damaged one changes nothing.
 
-use super::Import;
 use super::applier::{Action, Applier, unreadable_command};
 use super::connection::read_command;
+use super::{Import, conditions};
 use crate::access::Databases;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
@@ -156,7 +156,9 @@ impl Files {
         let mut selected = 0;
         let mut is_in_multi = false;
         let mut has_libraries = false;
-        self.for_each_command(import, "checking", start, TransactionLimits::MAX_BYTES as usize, |command| {
+        let max_bytes = TransactionLimits::MAX_BYTES as usize;
+        self.for_each_command(import, "checking", start, max_bytes, |mut command| {
+            conditions::remove_unknown(&mut command);
             match import.interpret(&mut selected, command)? {
                 Action::Skip => return Ok(()),
                 Action::Begin => is_in_multi = true,

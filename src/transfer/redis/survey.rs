@@ -27,10 +27,10 @@ pub struct Survey {
     pub is_shard: bool,
 }
 
-/// Asks a server for its statistics.
-pub fn survey(session: &mut Session) -> Result<Survey> {
+/// Asks a server for its statistics. The import `is_partial` if it takes only one database.
+pub fn survey(session: &mut Session, is_partial: bool) -> Result<Survey> {
     let mut survey = match session.info("everything") {
-        Ok(info) => evaluate(&info),
+        Ok(info) => evaluate(&info, is_partial),
         Err(error) if error.code() == ErrorCode::Forbidden => Survey {
             notes: vec![format!("cannot check which features are in use: {error}")],
             ..Survey::default()
@@ -54,6 +54,12 @@ pub(super) fn has_unstoppable_scripts(info: &BTreeMap<String, String>) -> bool {
         && info.keys().any(|name| name.starts_with("cmdstat_eval"))
 }
 
+/// Returns whether the server is Valkey 9 or later.
+fn is_valkey_9(info: &BTreeMap<String, String>) -> bool {
+    let major = info.get("valkey_version").and_then(|version| version.split('.').next()?.parse::<u32>().ok());
+    major >= Some(9)
+}
+
 /// Fails if the server's clock disagrees with the cluster's, because expiry times are copied as they are. Passes if either
 /// side does not tell its time.
 pub fn compare_clocks(client: &Client, session: &mut Session) -> Result<()> {
@@ -75,7 +81,7 @@ pub fn compare_clocks(client: &Client, session: &mut Session) -> Result<()> {
     }
 }
 
-fn evaluate(info: &BTreeMap<String, String>) -> Survey {
+fn evaluate(info: &BTreeMap<String, String>, is_partial: bool) -> Survey {
     let field = |name| info.get(name).map_or("", String::as_str);
     let with_prefix =
         |prefix| info.iter().filter_map(move |(name, value)| Some((name.strip_prefix(prefix)?, value)));
@@ -89,6 +95,17 @@ fn evaluate(info: &BTreeMap<String, String>) -> Survey {
     let lacking = list(used.filter(is_lacking).collect()).to_uppercase();
     if !lacking.is_empty() {
         survey.warnings.push(format!("the source has executed commands that catstore lacks: {lacking}"));
+    }
+    // The statistics do not show arguments, so these commands may be harmless.
+    let has_run = |name| !field(name).is_empty() && !field(name).starts_with("calls=0,");
+    if is_valkey_9(info) && has_run("cmdstat_geosearchstore") {
+        survey.warnings.push(
+            "the source has executed GEOSEARCHSTORE, which stops a live import if it has BYPOLYGON"
+                .to_owned(),
+        );
+    }
+    if is_partial && (has_run("cmdstat_move") || has_run("cmdstat_copy")) {
+        survey.warnings.push("the source has executed MOVE or COPY, which stop a live import if they bring in a key from another database".to_owned());
     }
     let modules = list(
         with_prefix("name=").map(|(name, _)| name).filter(|name| !BUILT_IN_MODULES.contains(name)).collect(),

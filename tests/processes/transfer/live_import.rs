@@ -5,10 +5,13 @@
 use catstore_harness::background::{Background, PATIENCE};
 use catstore_harness::collections::{Likeness, assert_alike};
 use catstore_harness::random_commands::{DATABASES, generate_pipeline};
-use catstore_harness::redis_client::{Redis, Value, encode_command, servers_to_test, start_redis_server};
+use catstore_harness::redis_client::{
+    Redis, Value, current_redis, encode_command, servers_to_test, start_redis_server,
+};
 use catstore_harness::{
     ChildGuard, Cluster, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
 };
+use std::collections::BTreeSet;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -264,4 +267,28 @@ fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
         target.pipeline(&["GET count", "SELECT 1", "EXISTS key"]),
         [Value::Bulk("30".into()), Value::ok(), Value::Integer(0)]
     );
+}
+
+#[test]
+fn options_of_newer_servers_are_applied() {
+    // A server rejects those that it lacks.
+    const WRITES: &str = "MSET a abc b 1x c ~Q5z; ZADD y 1 a 2 b; ZADD z 5 b; HSET h a 1 b 2 c 3; \
+        SET a new IFDNE 0000000000000000; SET b 2y IFNE 5; BITOP DIFF d1 a b c; BITOP DIFF1 d2 a b c; \
+        BITOP ANDOR d3 a b c; BITOP ONE d4 a b c; ZUNIONSTORE u 2 y z AGGREGATE COUNT; \
+        ZINTERSTORE i 2 y z WEIGHTS 2 3 AGGREGATE COUNT; HEXPIRE h 9000 FIELDS 1 a NX NX; \
+        HEXPIRE h 9000 FIELDS 1 b; HEXPIRE h 5000 XX LT FIELDS 2 b c; HSETEX h FIELDS 1 d 1 EX 9000; \
+        HSETEX h EX 5000 EX 9000 FIELDS 1 e 1; XADD x IDMP p i * a b; XADD x KEEPREF MAXLEN 5 * a b; \
+        PFADD p a; PFCOUNT p; PFDEBUG TODENSE p";
+    let programs: BTreeSet<String> = servers_to_test().into_iter().chain(current_redis()).collect();
+    for program in programs {
+        let cluster = Cluster::start();
+        let (_server, port) = start_source(&cluster.env, &program);
+        let url = format!("redis://127.0.0.1:{port}");
+        let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
+        let mut import = follow(&cluster.env, &url, &cluster.server.address(), &[]);
+        import.wait_for(&["in step"]);
+        source.pipeline(&WRITES.split("; ").collect::<Vec<_>>());
+        cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
+        assert_same_databases(&mut source, &mut target, 0);
+    }
 }

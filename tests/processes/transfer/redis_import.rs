@@ -155,6 +155,8 @@ fn appendonlydir_is_imported_whole_or_not_at_all() {
             increments[..increments.len() - 1].to_vec(),
             increments[..increments.len() - encode_command(&["EXEC"]).len()].to_vec(),
             [increments.clone(), encode_command(&["JSON.SET", "a", "$", "1"])].concat(),
+            [increments.clone(), encode_command(&["ZUNIONSTORE", "a", "1", "b", "AGGREGATE", "MEAN"])]
+                .concat(),
             [increments.clone(), encode_command(&["LPUSH", "early", "x"])].concat(),
         ] {
             std::fs::write(find(".incr."), damaged).unwrap();
