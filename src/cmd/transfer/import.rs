@@ -13,7 +13,7 @@ use crate::transfer::destination::Contents;
 use crate::transfer::lock;
 use crate::transfer::rdb::{Imported, Selection};
 use crate::transfer::redis::applier::Progress;
-use crate::transfer::redis::cut_over::{self, cut_over};
+use crate::transfer::redis::cut_over::{self, add_state_of_source, cut_over};
 use crate::transfer::redis::files::{Files, Outcome};
 use crate::transfer::redis::follow::{download, follow};
 use crate::transfer::redis::replication::{Link, Request};
@@ -160,8 +160,10 @@ impl Args {
             let options = cut_over::Options {
                 are_writers_stopped: self.writers_stopped,
                 ignores_other_databases: self.ignore_other_databases,
+                report: |line| output::eprint_line(line),
             };
-            let (pause, undo) = cut_over(&self.client.connect()?, &source, options)?;
+            let result = self.client.connect().and_then(|client| cut_over(&client, &source, options));
+            let (pause, undo) = result.map_err(|error| add_state_of_source(error, &source))?;
             let old = undo.map_or_else(
                 || "must stay unused".to_owned(),
                 |undo| format!("rejects them\nto go back, {undo}"),
@@ -195,7 +197,8 @@ impl Args {
         if let Some(client) = &client
             && self.follow
         {
-            follow(client, &source, import, self.start_over)?;
+            follow(client, &source, import, self.start_over)
+                .map_err(|error| add_state_of_source(error, &source))?;
             return output::write(b"the import has been cut over\n");
         }
         let started = Instant::now();

@@ -6,29 +6,39 @@
 //!
 //! A cut-over first becomes the *closer* of the locks, and records the source's settings there. Only the closer may complete
 //! a lock or restore the settings, so one cut-over cannot undo another, and can take over from one that was killed.
+//! If none does, the [`Watchdog`] of the import restores them.
 
 use super::applier::{Position, Progress};
 use super::source::{Session, Source, count_replicas};
 use super::survey::{compare_clocks, has_unstoppable_scripts};
+use crate::access::Databases;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Lock;
 use crate::transfer::lock;
+use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 const MIN_REPLICAS: &str = "min-replicas-to-write";
+/// What a cut-over adds to that setting. The source alone therefore shows that it was stopped, and how to undo that.
+const TOO_MANY_REPLICAS: u64 = 1_000_000;
 /// If this setting is 0, the other one has no effect.
 const MAX_LAG: &str = "min-replicas-max-lag";
 /// How long the import may take to catch up before the source is touched, and how far behind it may then be.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_LAG_TO_BEGIN: Duration = Duration::from_millis(500);
-/// How long the source rejects writes before the cut-over is given up.
+/// How long the import may take to catch up once the source rejects writes.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long writers that are said to have stopped must be silent.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often the [`Watchdog`] looks, and after how long it takes a cut-over for dead.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
+const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
@@ -36,62 +46,189 @@ pub struct Options {
     pub are_writers_stopped: bool,
     /// Whether the source may have keys in databases that are not imported.
     pub ignores_other_databases: bool,
+    /// Prints a line.
+    pub report: fn(&str),
 }
 
 /// The values that the source's settings had before a cut-over.
-type Settings = Vec<(String, String)>;
+type Settings = Vec<(String, u64)>;
 
 /// Cuts over the imports from `source`. Returns for how long neither side accepted writes, and how to [`undo`] it.
 ///
 /// # Errors
 ///
-/// The error says whether the source still rejects writes.
+/// Before the first lock is released, a failure or a signal restores the source if it can. [`add_state_of_source`] tells.
 pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<(Duration, Option<String>)> {
     let unchanged = |error: Error| error.context("nothing was changed");
     let mut cut_over = CutOver::prepare(client, source, options).map_err(unchanged)?;
-    let deadline = Instant::now() + CATCH_UP_TIMEOUT;
-    let mut started = Instant::now();
-    loop {
-        cut_over.catch_up(deadline).map_err(unchanged)?;
-        if std::mem::replace(&mut started, Instant::now()).elapsed() <= MAX_LAG_TO_BEGIN {
-            break;
-        }
-    }
+    cut_over.wait_for_small_lag().map_err(unchanged)?;
+    let started = Instant::now();
+
+    // Record how to restore the source, before touching it.
     let settings = if options.are_writers_stopped { Vec::new() } else { cut_over.read_settings()? };
-    let settings = settings_of(&cut_over.locks[0]).unwrap_or(settings);
-    let closer = lock::new_claim(serde_json::to_vec(&settings).expect("JSON can represent strings").into())?;
-    for lock in &mut cut_over.locks {
-        lock::set_closer(client, lock, Some(closer.clone())).map_err(unchanged)?;
-    }
+    let settings = cut_over.inherited.take().unwrap_or(settings);
+    let closer = become_closer(client, &mut cut_over.locks, &settings).map_err(unchanged)?;
     let way_back = undo(&cut_over.locks[0]);
-    if let Err(error) = cut_over.drain(options, started + FINAL_TIMEOUT) {
-        return Err(match cut_over.abandon(source, &settings) {
-            Ok(()) => error.context("the cut-over was abandoned, and the source is as it was"),
-            Err(other) if other.code() == ErrorCode::Locked => other.context("this cut-over has stopped"),
-            Err(_) => error.context("the cut-over has failed, and the source may reject writes").hint(
-                ["run the cut-over again".to_owned()]
-                    .into_iter()
-                    .chain(way_back)
-                    .collect::<Vec<_>>()
-                    .join(", or "),
-            ),
-        });
+    if let Some(way_back) = &way_back {
+        (options.report)(&format!("stopping the writes; if this is killed, run it again, or {way_back}"));
     }
-    for lock in &cut_over.locks {
-        lock::persist(|| lock::release(client, lock, Some(closer.id))).map_err(|error| {
+    let drained = cut_over.drain(options);
+    let give_up = |error: Error| match abandon(client, source, &cut_over.locks) {
+        Ok(()) => error.context("the cut-over was abandoned, and the source is as it was"),
+        Err(other) if other.code() == ErrorCode::Locked => other.context("this cut-over has stopped"),
+        Err(_) => {
+            let alternative = way_back.as_ref().map(|text| format!(", or {text}")).unwrap_or_default();
             error
-                .context("the source may reject writes, and catstore may still be locked")
-                .hint("run the cut-over again")
-        })?;
+                .context("the cut-over has failed, and the source may reject writes")
+                .hint(format!("run the cut-over again{alternative}"))
+        }
+    };
+    drained.map_err(give_up)?;
+
+    // Once a release may have taken effect, restoring the source could let both sides accept writes.
+    for (index, lock) in cut_over.locks.iter().enumerate() {
+        let released = lock::persist(|| {
+            lock::release(client, lock, Some(closer))
+                .or_else(|error| cut_over.check_signals().and(Err(error)))
+        });
+        match released {
+            Ok(()) => {}
+            Err(error) if error.code() == ErrorCode::Locked && index == 0 => return Err(give_up(error)),
+            Err(error) => {
+                return Err(error.context("catstore may still be locked").hint("run the cut-over again"));
+            }
+        }
     }
     Ok((started.elapsed(), way_back))
 }
 
+/// Adds to the hint of `error` that a cut-over has stopped the writes of `source`, if the source says so.
+pub fn add_state_of_source(error: Error, source: &Source) -> Error {
+    let Some(value) = source.connect().ok().as_mut().and_then(setting_before_stop) else { return error };
+    let hint = error.hint_text().map(|hint| format!("{hint}; ")).unwrap_or_default();
+    error.hint(format!(
+        "{hint}the source rejects writes since a cut-over: if catstore has taken none, you can go back with `CONFIG SET \
+         {MIN_REPLICAS} {value}`"
+    ))
+}
+
+/// Returns the earlier value of [`MIN_REPLICAS`], if a cut-over has stopped the writes.
+fn setting_before_stop(session: &mut Session) -> Option<u64> {
+    let value: u64 = session.require(&["CONFIG", "GET", MIN_REPLICAS]).ok()?.parse().ok()?;
+    value.checked_sub(TOO_MANY_REPLICAS)
+}
+
 /// Says how to let the source accept writes again, if a cut-over of `lock` may have stopped them.
 pub fn undo(lock: &Lock) -> Option<String> {
-    let commands: Vec<String> =
-        settings_of(lock)?.iter().map(|(name, value)| format!("`CONFIG SET {name} {value}`")).collect();
+    let command = |(name, value): (String, u64)| format!("`CONFIG SET {name} {}`", value % TOO_MANY_REPLICAS);
+    let commands: Vec<String> = settings_of(lock)?.into_iter().map(command).collect();
     Some(format!("send {} to the source", commands.join(" and ")))
+}
+
+/// Makes this process the closer of `locks`, and returns its ID.
+fn become_closer(client: &Client, locks: &mut [Lock], settings: &Settings) -> Result<u64> {
+    let closer = lock::new_claim(serde_json::to_vec(settings).expect("JSON can represent strings").into())?;
+    for lock in locks {
+        lock::set_closer(client, lock, Some(closer.clone()))?;
+    }
+    Ok(closer.id)
+}
+
+/// Restores the settings that this process has recorded as the closer of `locks`. Uses new connections, because the
+/// failure may be that of the old one.
+///
+/// # Errors
+///
+/// [`ErrorCode::Locked`] if another process has taken over.
+fn abandon(client: &Client, source: &Source, locks: &[Lock]) -> Result<()> {
+    let first = &locks[0];
+    // If the cluster cannot tell, nobody can complete the lock either.
+    if let Ok(all) = lock::describe(client, first.databases) {
+        let current = all.held.iter().chain(&all.completed).find(|lock| lock.databases == first.databases);
+        if current.is_some_and(|lock| lock.closer != first.closer) {
+            return Err(Error::new(ErrorCode::Locked, "another process has taken it over"));
+        }
+    }
+    for (name, value) in settings_of(first).unwrap_or_default() {
+        let value = value.to_string();
+        let mut session = source.connect()?;
+        if session.require(&["CONFIG", "GET", &name])? != value {
+            session.require(&["CONFIG", "SET", &name, &value])?;
+        }
+    }
+    for lock in locks {
+        // The watchdog removes a closer that remains.
+        let _ = lock::set_closer(client, &mut lock.clone(), None);
+    }
+    Ok(())
+}
+
+/// Lets a running import restore its source after a cut-over has died.
+pub(super) struct Watchdog {
+    checked_at: Instant,
+    /// The ID of the closer, and when it was first seen.
+    closer: Option<(u64, Instant)>,
+}
+
+impl Watchdog {
+    pub fn new() -> Watchdog {
+        Watchdog { checked_at: Instant::now(), closer: None }
+    }
+
+    /// Looks at the lock of `databases`, if that is due. Returns a line for the operator if it has found a dead cut-over.
+    pub fn check(&mut self, client: &Client, source: &Source, databases: Databases) -> Option<String> {
+        if self.checked_at.elapsed() < WATCHDOG_INTERVAL {
+            return None;
+        }
+        self.checked_at = Instant::now();
+        let held = lock::describe(client, databases).ok()?.held;
+        let lock = held.iter().find(|lock| lock.databases == databases)?;
+        let way_back = undo(lock)?;
+        let id = lock.closer.as_ref()?.id;
+        self.closer.take_if(|(known, _)| *known != id);
+        let (_, since) = *self.closer.get_or_insert((id, Instant::now()));
+        if since.elapsed() < WATCHDOG_TIMEOUT {
+            return None;
+        }
+        self.closer = None;
+        Some(match Watchdog::restore(client, source, lock) {
+            Ok(()) => "warning: a cut-over did not finish, so the source is as it was again".to_owned(),
+            Err(error) => format!(
+                "warning: a cut-over did not finish, and the source may reject writes ({}); run it again, or {way_back}",
+                error.summary()
+            ),
+        })
+    }
+
+    fn restore(client: &Client, source: &Source, lock: &Lock) -> Result<()> {
+        // The import may follow a replica of the server that was stopped.
+        Master::ask(&mut source.connect()?)?;
+        let mut all = lock::list(client)?;
+        all.held.retain(|other| other.closer == lock.closer);
+        match settings_to_inherit(lock, &all.completed) {
+            Some(settings) if !all.held.is_empty() => {
+                become_closer(client, &mut all.held, &settings)?;
+                abandon(client, source, &all.held)
+            }
+            _ => Err(conflict("catstore may accept some writes already")),
+        }
+    }
+}
+
+/// Returns the settings that the closer of `lock` has recorded, unless it has completed another lock. The source must then
+/// stay stopped.
+fn settings_to_inherit(lock: &Lock, completed: &[Lock]) -> Option<Settings> {
+    if completed.iter().any(|other| other.closer == lock.closer) { None } else { settings_of(lock) }
+}
+
+/// Returns a flag that is set by the signals that would otherwise end or suspend the process.
+fn catch_signals() -> Result<Arc<AtomicBool>> {
+    let flag = Arc::default();
+    for signal in [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGTSTP, SIGALRM, SIGUSR1, SIGUSR2] {
+        signal_hook::flag::register(signal, Arc::clone(&flag))
+            .map_err(|error| Error::new(ErrorCode::Io, "cannot install the signal handlers").cause(error))?;
+    }
+    Ok(flag)
 }
 
 fn settings_of(lock: &Lock) -> Option<Settings> {
@@ -137,6 +274,9 @@ struct CutOver<'a> {
     session: Session,
     /// There is at least one.
     locks: Vec<Lock>,
+    /// The settings from before an unfinished cut-over.
+    inherited: Option<Settings>,
+    is_interrupted: Arc<AtomicBool>,
 }
 
 impl<'a> CutOver<'a> {
@@ -187,7 +327,27 @@ impl<'a> CutOver<'a> {
             }
         }
         compare_clocks(client, &mut session)?;
-        Ok(CutOver { client, session, locks })
+        let inherited = locks.iter().find_map(|lock| settings_to_inherit(lock, &all.completed));
+        Ok(CutOver { client, session, locks, inherited, is_interrupted: catch_signals()? })
+    }
+
+    fn check_signals(&self) -> Result<()> {
+        if self.is_interrupted.load(Ordering::Relaxed) { Err(conflict("it was interrupted")) } else { Ok(()) }
+    }
+
+    /// Waits until the writes would be stopped only briefly, unless they are stopped already.
+    fn wait_for_small_lag(&mut self) -> Result<()> {
+        if setting_before_stop(&mut self.session).is_some() {
+            return Ok(());
+        }
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        loop {
+            let started = Instant::now();
+            self.catch_up(deadline)?;
+            if started.elapsed() <= MAX_LAG_TO_BEGIN {
+                return Ok(());
+            }
+        }
     }
 
     /// Waits until the cluster has what the source has now. Returns the offset of the last write to the imported databases.
@@ -198,6 +358,7 @@ impl<'a> CutOver<'a> {
         for lock in &self.locks {
             loop {
                 let held = lock::describe(self.client, lock.databases)?.held;
+                self.check_signals()?;
                 let current = held.iter().find(|current| current.claim.id == lock.claim.id);
                 let position = current.and_then(|current| master.position_of(current));
                 let position = position.ok_or_else(|| {
@@ -229,27 +390,38 @@ impl<'a> CutOver<'a> {
         if has_unstoppable_scripts(&self.session.info("everything")?) {
             return Err(stop_yourself(conflict("Redis 6 cannot keep scripts from writing")));
         }
-        let read = |name: &str| Ok((name.to_owned(), self.session.require(&["CONFIG", "GET", name])?));
-        let mut settings: Settings =
-            [MIN_REPLICAS, MAX_LAG].into_iter().map(read).collect::<Result<_>>().map_err(stop_yourself)?;
-        if settings.iter().any(|(_, value)| value.parse::<u64>().is_err()) {
-            return Err(stop_yourself(conflict(format!("the source has no {MIN_REPLICAS}"))));
+        let mut settings = Vec::new();
+        for name in [MIN_REPLICAS, MAX_LAG] {
+            let value = self.read_setting(name).map_err(stop_yourself)?;
+            if name == MIN_REPLICAS || value == 0 {
+                settings.push((name.to_owned(), value));
+            }
         }
-        settings.retain(|(name, value)| name == MIN_REPLICAS || value == "0");
         Ok(settings)
     }
 
+    fn read_setting(&mut self, name: &str) -> Result<u64> {
+        let value = self.session.require(&["CONFIG", "GET", name])?;
+        value.parse().map_err(|_| conflict(format!("the source has no {name}")))
+    }
+
     /// Returns once the source takes no more writes, and the cluster has them all.
-    fn drain(&mut self, options: Options, deadline: Instant) -> Result<()> {
+    fn drain(&mut self, options: Options) -> Result<()> {
         if !options.are_writers_stopped {
             self.stop_writes()?;
         }
-        let last_write = self.catch_up(deadline)?;
+        let last_write = self.catch_up(Instant::now() + FINAL_TIMEOUT)?;
         if options.are_writers_stopped {
             std::thread::sleep(QUIET_TIME);
         }
-        // This also notices a restart, which would have undone the settings.
-        if self.catch_up(deadline)? == last_write {
+        self.check_quiet(last_write)?;
+        // Someone may have restored the settings in the meantime.
+        if options.are_writers_stopped { Ok(()) } else { self.check_stopped() }
+    }
+
+    /// Catches up, and fails if there is a write after `last_write`, or if the source has restarted.
+    fn check_quiet(&mut self, last_write: u64) -> Result<()> {
+        if self.catch_up(Instant::now() + FINAL_TIMEOUT)? == last_write {
             Ok(())
         } else {
             Err(conflict("something still writes to the source").hint("find it with `redis-cli monitor`"))
@@ -257,10 +429,15 @@ impl<'a> CutOver<'a> {
     }
 
     fn stop_writes(&mut self) -> Result<()> {
-        if self.session.require(&["CONFIG", "GET", MAX_LAG])? == "0" {
+        if self.read_setting(MAX_LAG)? == 0 {
             self.session.require(&["CONFIG", "SET", MAX_LAG, "10"])?;
         }
-        self.session.require(&["CONFIG", "SET", MIN_REPLICAS, "1000000"])?;
+        let replicas = self.read_setting(MIN_REPLICAS)? % TOO_MANY_REPLICAS + TOO_MANY_REPLICAS;
+        self.session.require(&["CONFIG", "SET", MIN_REPLICAS, &replicas.to_string()])?;
+        self.check_stopped()
+    }
+
+    fn check_stopped(&mut self) -> Result<()> {
         match self.session.call(&["DEL", &format!("catstore-cut-over-{:x}", self.locks[0].claim.id)])? {
             Err(reason) if reason.starts_with("NOREPLICAS") => Ok(()),
             reply => {
@@ -270,30 +447,5 @@ impl<'a> CutOver<'a> {
                 ))
             }
         }
-    }
-
-    /// Restores the `settings`, unless another cut-over has taken over. Uses a new connection, because the failure may be
-    /// that of the old one.
-    fn abandon(&mut self, source: &Source, settings: &Settings) -> Result<()> {
-        let first = &self.locks[0];
-        // If the cluster cannot tell, nobody can complete the lock either.
-        if let Ok(locks) = lock::describe(self.client, first.databases) {
-            let current =
-                locks.held.iter().chain(&locks.completed).find(|lock| lock.databases == first.databases);
-            if current.is_some_and(|lock| lock.closer != first.closer) {
-                return Err(Error::new(ErrorCode::Locked, "another cut-over has taken over"));
-            }
-        }
-        for (name, value) in settings {
-            let mut session = source.connect()?;
-            if session.require(&["CONFIG", "GET", name])? != *value {
-                session.require(&["CONFIG", "SET", name, value])?;
-            }
-        }
-        for lock in &mut self.locks {
-            // A closer that remains only causes needless advice.
-            let _ = lock::set_closer(self.client, lock, None);
-        }
-        Ok(())
     }
 }

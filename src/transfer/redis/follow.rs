@@ -3,6 +3,7 @@
 use super::Import;
 use super::applier::{Applier, Progress, unreadable_command};
 use super::connection::read_command;
+use super::cut_over::Watchdog;
 use super::files::Input;
 use super::replication::{Link, Request, other_history};
 use super::source::{Source, count_replicas};
@@ -54,7 +55,14 @@ pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: 
     let is_locked = |error: &Error| error.code() == ErrorCode::Locked;
     let (applier, link) =
         backoff.retry(is_locked, || take_over(client, source, import, databases, start_over))?;
-    let mut follower = Follower { source, import, applier, shown_at: Instant::now(), reported: None };
+    let mut follower = Follower {
+        source,
+        import,
+        applier,
+        watchdog: Watchdog::new(),
+        shown_at: Instant::now(),
+        reported: None,
+    };
     let result = follower.run(link);
     (import.show)(None);
     match result {
@@ -122,6 +130,7 @@ struct Follower<'a> {
     source: &'a Source,
     import: Import<'a>,
     applier: Applier<'a>,
+    watchdog: Watchdog,
     shown_at: Instant,
     /// When the last line was printed, and whether it said that the copy is in step.
     reported: Option<(Instant, bool)>,
@@ -205,7 +214,7 @@ impl Follower<'_> {
                 Err(error) => return self.stop(unreadable_command(error)),
             }
             if self.shown_at.elapsed() >= POLL_INTERVAL {
-                self.show(input.get_ref());
+                self.tick(input.get_ref());
             }
         }
         match input.get_ref().take_end() {
@@ -232,12 +241,21 @@ impl Follower<'_> {
         if !self.applier.is_in_multi {
             self.applier.commit()?;
         }
-        self.show(spool);
+        self.tick(spool);
         while !spool.wait(POLL_INTERVAL) {
             self.applier.lock.check()?;
-            self.show(spool);
+            self.tick(spool);
         }
         Ok(())
+    }
+
+    /// Does the periodic work, between commands and while there are none.
+    fn tick(&mut self, spool: &Spool) {
+        let held = &self.applier.lock;
+        if let Some(line) = self.watchdog.check(held.client, self.source, held.lock.databases) {
+            (self.import.report)(&line);
+        }
+        self.show(spool);
     }
 
     fn show(&mut self, spool: &Spool) {

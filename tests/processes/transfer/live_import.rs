@@ -11,8 +11,10 @@ use catstore_harness::redis_client::{
 use catstore_harness::{
     ChildGuard, Cluster, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
 };
+use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -291,4 +293,53 @@ fn options_of_newer_servers_are_applied() {
         cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
         assert_same_databases(&mut source, &mut target, 0);
     }
+}
+
+/// Forwards the connections of `proxy` to `port`, and signals a cut-over when it tests that the writes have stopped.
+fn signal_at_probe(proxy: TcpListener, port: u16, process: Pid, signal: Signal) {
+    std::thread::spawn(move || {
+        for mut client in proxy.incoming().flatten() {
+            let mut server = TcpStream::connect(("127.0.0.1", port)).unwrap();
+            let mut replies = server.try_clone().unwrap();
+            let mut requests = Redis(std::io::BufReader::new(client.try_clone().unwrap()));
+            std::thread::spawn(move || std::io::copy(&mut replies, &mut client));
+            std::thread::spawn(move || {
+                while let Ok(Value::Array(command)) = requests.read() {
+                    let command: Vec<String> = command.iter().map(Value::text).collect();
+                    if command[0] == "DEL" {
+                        kill_process(process, signal).unwrap();
+                    }
+                    server.write_all(&encode_command(&command)).unwrap();
+                }
+            });
+        }
+    });
+}
+
+#[test]
+fn interrupted_cut_over_leaves_the_source_serving() {
+    let cluster = Cluster::start();
+    let (_server, port) = start_source(&cluster.env, "redis-server");
+    let url = format!("redis://127.0.0.1:{port}");
+    let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
+    let mut import = follow(&cluster.env, &url, &cluster.server.address(), &[]);
+    import.wait_for(&["in step"]);
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::KILL] {
+        let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut command = cluster.env.command(binary());
+        command.args(["import", &format!("redis://{}", proxy.local_addr().unwrap()), "--cut-over"]);
+        command.args(["--master", &cluster.server.address()]);
+        let cut_over = Background::start(command);
+        signal_at_probe(proxy, port, Pid::from_child(&cut_over.process.0), signal);
+        if signal == Signal::KILL {
+            import.wait_for(&["the source is as it was"]);
+        } else {
+            assert!(cut_over.assert_exit(4).contains("interrupted"));
+        }
+        assert_eq!(source.query("SET a 1").unwrap(), Value::ok());
+        target.query("SET a 1").unwrap().assert_error("READONLY");
+    }
+    cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
+    let again = cluster.run(&["import", &url, "--cut-over"]).assert_exit(4);
+    assert!(again.stderr.contains("`CONFIG SET min-replicas-to-write 0`"), "{}", again.stderr);
 }
