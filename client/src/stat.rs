@@ -64,8 +64,9 @@ impl Client {
                 last_modified: response.header("Last-Modified").map(str::to_owned),
                 ttl: response.parse_header("Catstore-TTL-Ms").map(Duration::from_millis),
             };
-            // Consume the body so that the connection can be reused.
-            response.bytes().map(|_| stat)
+            // Consume the body so that the connection can be reused. A page with a huge element is too long for that.
+            let _ = response.bytes();
+            Ok(stat)
         }))
     }
 }

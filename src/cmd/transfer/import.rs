@@ -42,7 +42,7 @@ pub struct Args {
     /// Stay in step with the server until the cut-over. The databases must be empty, and are locked meanwhile
     #[arg(long)]
     follow: bool,
-    /// Make the server reject writes, wait for the last of them, and unlock the databases
+    /// Make the server reject writes, wait for the last of them, compare a sample of keys, and unlock the databases
     #[arg(long, conflicts_with_all = ["db", "into_db"])]
     cut_over: bool,
     /// End a live import without a cut-over, and keep the keys as they are
@@ -66,6 +66,9 @@ pub struct Args {
     /// With --cut-over, also make the server reject writes to databases that are not imported
     #[arg(long, requires = "cut_over")]
     ignore_other_databases: bool,
+    /// With --cut-over, do not compare a sample of keys
+    #[arg(long, requires = "cut_over")]
+    no_compare: bool,
     /// Do not ask before writing to a database that has a name, tokens or eviction
     #[arg(short, long)]
     yes: bool,
@@ -160,18 +163,22 @@ impl Args {
             let options = cut_over::Options {
                 are_writers_stopped: self.writers_stopped,
                 ignores_other_databases: self.ignore_other_databases,
+                compares: !self.no_compare,
                 report: |line| output::eprint_line(line),
             };
             let result = self.client.connect().and_then(|client| cut_over(&client, &source, options));
-            let (pause, undo) = result.map_err(|error| add_state_of_source(error, &source))?;
-            let old = undo.map_or_else(
+            let cut_over::Completed { pause, compared, way_back } =
+                result.map_err(|error| add_state_of_source(error, &source))?;
+            let old = way_back.map_or_else(
                 || "must stay unused".to_owned(),
                 |undo| format!("rejects them\nto go back, {undo}"),
             );
             let seconds = pause.as_secs_f64();
             return output::write(
-                format!("cut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n")
-                    .as_bytes(),
+                format!(
+                    "{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n"
+                )
+                .as_bytes(),
             );
         }
         if let Some(name) = self.database_name() {

@@ -24,7 +24,7 @@ const NOT_AN_INTEGER: CommandError = CommandError::new("ERR hash value is not an
 const NOT_A_FLOAT: CommandError = CommandError::new("ERR hash value is not a float");
 
 /// The latest time at which a field can expire, in Unix milliseconds. This is the limit of Redis.
-const MAX_EXPIRY_MS: i64 = (1 << 46) - 1;
+pub(crate) const MAX_EXPIRY_MS: i64 = (1 << 46) - 1;
 const READ: &str = "readonly fast";
 const WRITE: &str = "write denyoom fast";
 

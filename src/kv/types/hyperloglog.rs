@@ -87,6 +87,13 @@ impl HyperLogLogCommand {
     }
 }
 
+/// Returns the registers of `string`, if it is a HyperLogLog. Different strings can have the same ones.
+pub(crate) fn registers_of(string: &[u8]) -> Option<Vec<u8>> {
+    let mut sketch = Sketch::empty();
+    sketch.merge_string(string, string.len() as u64).ok()?;
+    Some(sketch.registers)
+}
+
 /// A decoded HyperLogLog.
 struct Sketch {
     registers: Vec<u8>,
@@ -107,8 +114,12 @@ impl Sketch {
         txn.budget.charge_work(REGISTERS as u64)?;
         // No opcode takes more than two bytes for a register.
         let string = txn.read_range(entry, 0..entry.size().min((HEADER_LEN + 2 * REGISTERS + 1) as u64))?;
-        if !is_dense(&string, entry.size())? {
-            return Ok(self.merge_sparse(&string[HEADER_LEN..]).ok_or(CORRUPT)?);
+        Ok(self.merge_string(&string, entry.size())?)
+    }
+
+    fn merge_string(&mut self, string: &[u8], length: u64) -> Result<(), CommandError> {
+        if !is_dense(string, length)? {
+            return self.merge_sparse(&string[HEADER_LEN..]).ok_or(CORRUPT);
         }
         self.is_dense = true;
         for (registers, bytes) in self.registers.chunks_mut(4).zip(string[HEADER_LEN..].chunks(3)) {

@@ -22,8 +22,11 @@ trait Socket: Read + Write + Send {}
 
 impl<T: Read + Write + Send> Socket for T {}
 
-/// A reply that is not an array, or the last element of one that is. An error is the printable text of an error reply.
-pub type Reply = Result<String, String>;
+/// A reply, or the printable text of an error reply.
+pub type Reply<T = String> = Result<T, String>;
+
+/// The strings and integers of a reply, without the arrays around them. `None` is nil.
+pub type Values = Vec<Option<Bytes>>;
 
 /// A connection. It must not be used after an I/O error other than a timeout.
 pub struct Connection {
@@ -75,18 +78,41 @@ impl Connection {
         self.socket.get_mut().flush()
     }
 
-    /// Sends one command and returns its reply.
+    /// Sends one command, and returns the last value of its reply.
     pub fn call(&mut self, command: &[impl AsRef<[u8]>]) -> io::Result<Reply> {
+        let reply = self.call_for_values(command, MAX_REPLY_BYTES)?;
+        Ok(reply.map(|mut values| {
+            String::from_utf8_lossy(&values.pop().flatten().unwrap_or_default()).into_owned()
+        }))
+    }
+
+    /// Sends one command, and returns its reply, which may take `room` bytes of memory.
+    pub fn call_for_values(
+        &mut self,
+        command: &[impl AsRef<[u8]>],
+        mut room: usize,
+    ) -> io::Result<Reply<Values>> {
         self.send(command)?;
-        let line = self.next_line()?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        Ok(match line.split_first() {
-            Some((b'+' | b':', rest)) => Ok(text(rest)),
-            Some((b'-', rest)) => Err(text::excerpt(rest)),
-            Some((b'$' | b'*', b"-1")) => Ok(String::new()),
-            Some((b'$', _)) => Ok(text(&read_string(&mut self.socket, &line, &mut { MAX_REPLY_BYTES })?)),
-            _ => Ok(text(&read_array(&mut self.socket, &line, MAX_REPLY_BYTES)?.pop().unwrap_or_default())),
-        })
+        let mut line = self.next_line()?;
+        if let Some(reason) = line.strip_prefix(b"-") {
+            return Ok(Err(text::excerpt(reason)));
+        }
+        let mut values = Vec::new();
+        let mut remaining = 0usize;
+        loop {
+            room = room.checked_sub(line.len() + STRING_OVERHEAD).ok_or(io::ErrorKind::FileTooLarge)?;
+            match line.split_first() {
+                Some((b'+' | b':', rest)) => values.push(Some(Bytes::copy_from_slice(rest))),
+                Some((b'$' | b'*', b"-1")) => values.push(None),
+                Some((b'$', _)) => values.push(Some(read_string(&mut self.socket, &line, &mut room)?)),
+                _ => remaining = remaining.saturating_add(parse_length(&line, b'*')?),
+            }
+            if remaining == 0 {
+                return Ok(Ok(values));
+            }
+            remaining -= 1;
+            line = read_line(&mut self.socket)?;
+        }
     }
 
     /// Returns the next line that is not empty. Redis sends empty ones while it prepares a snapshot.

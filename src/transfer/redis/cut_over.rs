@@ -1,5 +1,5 @@
 //! Ends a live import without losing a write: makes the source reject writes, waits until the last of them is in the
-//! cluster, and releases the lock.
+//! cluster, compares a sample of keys, and releases the lock.
 //!
 //! The source is told to require more replicas than it has. `CLIENT PAUSE` would only hold writes back, and acknowledge
 //! them later.
@@ -9,8 +9,9 @@
 //! If none does, the [`Watchdog`] of the import restores them.
 
 use super::applier::{Position, Progress};
+use super::compare::compare;
 use super::source::{Session, Source, count_replicas};
-use super::survey::{compare_clocks, has_unstoppable_scripts};
+use super::survey::{compare_clocks, has_unstoppable_scripts, replication_flaw};
 use crate::access::Databases;
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -46,6 +47,8 @@ pub struct Options {
     pub are_writers_stopped: bool,
     /// Whether the source may have keys in databases that are not imported.
     pub ignores_other_databases: bool,
+    /// Whether a sample of keys is compared.
+    pub compares: bool,
     /// Prints a line.
     pub report: fn(&str),
 }
@@ -53,12 +56,23 @@ pub struct Options {
 /// The values that the source's settings had before a cut-over.
 type Settings = Vec<(String, u64)>;
 
-/// Cuts over the imports from `source`. Returns for how long neither side accepted writes, and how to [`undo`] it.
+/// A cut-over that has succeeded.
+#[derive(Debug)]
+pub struct Completed {
+    /// For how long neither side accepted writes.
+    pub pause: Duration,
+    /// A sentence that says what was compared.
+    pub compared: String,
+    /// How to [`undo`] it.
+    pub way_back: Option<String>,
+}
+
+/// Cuts over the imports from `source`.
 ///
 /// # Errors
 ///
 /// Before the first lock is released, a failure or a signal restores the source if it can. [`add_state_of_source`] tells.
-pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<(Duration, Option<String>)> {
+pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<Completed> {
     let unchanged = |error: Error| error.context("nothing was changed");
     let mut cut_over = CutOver::prepare(client, source, options).map_err(unchanged)?;
     cut_over.wait_for_small_lag().map_err(unchanged)?;
@@ -72,7 +86,7 @@ pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<(D
     if let Some(way_back) = &way_back {
         (options.report)(&format!("stopping the writes; if this is killed, run it again, or {way_back}"));
     }
-    let drained = cut_over.drain(options);
+    let drained = cut_over.drain(source, options);
     let give_up = |error: Error| match abandon(client, source, &cut_over.locks) {
         Ok(()) => error.context("the cut-over was abandoned, and the source is as it was"),
         Err(other) if other.code() == ErrorCode::Locked => other.context("this cut-over has stopped"),
@@ -83,7 +97,7 @@ pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<(D
                 .hint(format!("run the cut-over again{alternative}"))
         }
     };
-    drained.map_err(give_up)?;
+    let compared = drained.map_err(give_up)?;
 
     // Once a release may have taken effect, restoring the source could let both sides accept writes.
     for (index, lock) in cut_over.locks.iter().enumerate() {
@@ -99,7 +113,7 @@ pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<(D
             }
         }
     }
-    Ok((started.elapsed(), way_back))
+    Ok(Completed { pause: started.elapsed(), compared, way_back })
 }
 
 /// Adds to the hint of `error` that a cut-over has stopped the writes of `source`, if the source says so.
@@ -405,8 +419,8 @@ impl<'a> CutOver<'a> {
         value.parse().map_err(|_| conflict(format!("the source has no {name}")))
     }
 
-    /// Returns once the source takes no more writes, and the cluster has them all.
-    fn drain(&mut self, options: Options) -> Result<()> {
+    /// Returns once the source takes no more writes, and the cluster has them all. Says what was compared.
+    fn drain(&mut self, source: &Source, options: Options) -> Result<String> {
         if !options.are_writers_stopped {
             self.stop_writes()?;
         }
@@ -414,9 +428,37 @@ impl<'a> CutOver<'a> {
         if options.are_writers_stopped {
             std::thread::sleep(QUIET_TIME);
         }
+        let mut compared = "compared no keys".to_owned();
+        if options.compares {
+            match self.compare(source, last_write) {
+                Ok(sentence) => compared = sentence,
+                Err(error) if error.code() == ErrorCode::Forbidden => {
+                    (options.report)(&format!("warning: cannot compare the keys: {error}"))
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(flaw) = replication_flaw(&self.session.info("default")?) {
+            (options.report)(&format!("warning: {flaw} unless they were compared"));
+        }
         self.check_quiet(last_write)?;
         // Someone may have restored the settings in the meantime.
-        if options.are_writers_stopped { Ok(()) } else { self.check_stopped() }
+        if !options.are_writers_stopped {
+            self.check_stopped()?;
+        }
+        Ok(compared)
+    }
+
+    fn compare(&mut self, source: &Source, last_write: u64) -> Result<String> {
+        let mut databases = Vec::new();
+        for lock in &self.locks {
+            let only = Progress::position_of(lock).and_then(|position| position.mapping.0);
+            databases.extend(lock.databases.iter().map(|into| (only.unwrap_or(into), into)));
+        }
+        let client = self.client;
+        compare(client, source, &databases, &mut |must_catch_up| {
+            if must_catch_up { self.check_quiet(last_write) } else { self.check_signals() }
+        })
     }
 
     /// Catches up, and fails if there is a write after `last_write`, or if the source has restarted.

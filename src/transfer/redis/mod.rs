@@ -6,6 +6,7 @@
 //! The source is not trusted: whatever it sends takes bounded memory, and at most half of the free space in `$TMPDIR`.
 
 pub mod applier;
+mod compare;
 mod conditions;
 pub mod connection;
 pub mod cut_over;

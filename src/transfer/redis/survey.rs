@@ -15,7 +15,7 @@ const MANAGEMENT_COMMANDS: &str = "acl bgrewriteaof bgsave commandlog debug fail
 /// The modules that are part of every Redis 8 or Valkey 9.
 const BUILT_IN_MODULES: [&str; 2] = ["vectorset", "lua"];
 const STOP_WRITERS: &str = "so you will have to stop the applications for the cut-over";
-const MAX_SKEW_MS: u64 = 3000;
+pub(super) const MAX_SKEW_MS: u64 = 3000;
 
 /// What a user should know before moving.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -52,6 +52,21 @@ pub fn survey(session: &mut Session, is_partial: bool) -> Result<Survey> {
 pub(super) fn has_unstoppable_scripts(info: &BTreeMap<String, String>) -> bool {
     info.get("redis_version").is_some_and(|version| version.starts_with("6."))
         && info.keys().any(|name| name.starts_with("cmdstat_eval"))
+}
+
+/// Says why no replica of the server can be trusted to be exact, if that is so. Valkey ignores a field that has expired but
+/// is not yet deleted, for example in `COPY`. Its replicas cannot tell when that was the case.
+pub(super) fn replication_flaw(info: &BTreeMap<String, String>) -> Option<&'static str> {
+    let has_expired_fields = info.get("expired_fields").is_some_and(|count| count != "0");
+    let is_affected =
+        is_valkey_9(info) && (has_expired_fields || info.values().any(|line| has_field_ttls(line)));
+    is_affected.then_some("Valkey replicates some commands wrongly if a field of their hash has just expired, so such hashes may differ")
+}
+
+/// Returns whether a line of `INFO keyspace` counts hashes with fields that expire.
+pub(super) fn has_field_ttls(line: &str) -> bool {
+    let mut counts = line.split(',').filter_map(|field| field.split_once('='));
+    counts.any(|(name, count)| matches!(name, "subexpiry" | "keys_with_volatile_items") && count != "0")
 }
 
 /// Returns whether the server is Valkey 9 or later.
@@ -120,6 +135,7 @@ fn evaluate(info: &BTreeMap<String, String>, is_partial: bool) -> Survey {
             field("maxmemory")
         ));
     }
+    survey.notes.extend(replication_flaw(info).map(|flaw| format!("{flaw} after a live import")));
     if has_unstoppable_scripts(info) {
         survey.notes.push(format!("Redis 6 cannot keep scripts from writing, {STOP_WRITERS}"));
     }

@@ -3,7 +3,7 @@
 //! `make test-import` adds Redis 8, Valkey, a million keys and BullMQ.
 
 use catstore_harness::background::{Background, PATIENCE};
-use catstore_harness::collections::{Likeness, assert_alike};
+use catstore_harness::collections::{Likeness, assert_alike, create_samples};
 use catstore_harness::random_commands::{DATABASES, generate_pipeline};
 use catstore_harness::redis_client::{
     Redis, Value, current_redis, encode_command, servers_to_test, start_redis_server,
@@ -342,4 +342,48 @@ fn interrupted_cut_over_leaves_the_source_serving() {
     cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
     let again = cluster.run(&["import", &url, "--cut-over"]).assert_exit(4);
     assert!(again.stderr.contains("`CONFIG SET min-replicas-to-write 0`"), "{}", again.stderr);
+}
+
+#[test]
+fn cut_over_fails_if_the_copy_differs() {
+    for program in servers_to_test() {
+        let cluster = Cluster::start();
+        let (_server, port) = start_source(&cluster.env, &program);
+        let url = format!("redis://127.0.0.1:{port}/2");
+        let mut source = Redis::connect(port).unwrap();
+        source.query("SELECT 2").unwrap();
+        let mut import = follow(&cluster.env, &url, &cluster.server.address(), &["--into-db", "5"]);
+        import.wait_for(&["in step"]);
+        for (replicated, hidden, difference) in [
+            ("SET k 1", "SET k 2", "value"),
+            ("SET k 1", "EXPIRE k 9000", "TTL"),
+            ("SET k 1", "DEL k", "existence"),
+            ("PING", "HSET k a 1", "existence"),
+            ("SADD k 1", "SET k 1", "type"),
+            ("HSET k a 1 b 2", "HDEL k b", "length"),
+            ("HSET k a 1", "HSET k a 2", "elements"),
+            ("RPUSH k a b", "RPOPLPUSH k k", "elements"),
+            ("ZADD k 1 a", "ZADD k 2 a", "elements"),
+            ("XADD k 1 a b", "XADD k MAXLEN 1 2 a b", "elements"),
+        ] {
+            source.query(replicated).unwrap();
+            let mut script = vec!["EVAL", "redis.set_repl(redis.REPL_NONE) redis.call(unpack(ARGV))", "0"];
+            script.extend(hidden.split(' '));
+            source.call(&script);
+            let stderr = cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr;
+            assert!(stderr.contains(&format!("\"k\" in database 2 differs in its {difference}")), "{stderr}");
+            assert_eq!(source.pipeline(&["SET k 1", "DEL k"])[0], Value::ok());
+        }
+
+        // Neither large values nor expiry make a difference.
+        create_samples(&mut source);
+        for n in 1..200 {
+            source.pipeline(&[
+                format!("SET s{n} 1 PX {n}0"),
+                format!("HSETEX h{} PX {n}0 FIELDS 1 {n} 1", n / 3),
+            ]);
+        }
+        let text = cluster.run(&["import", &url, "--cut-over"]).assert_exit(0).text();
+        assert!(text.starts_with("compared the types, values and TTLs of"), "{text}");
+    }
 }
