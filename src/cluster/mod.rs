@@ -7,7 +7,7 @@
 //! Workers report their state in heartbeats. [`overview`] combines these reports with the topology for
 //! operators, [`planning`] uses them to schedule slot migrations, and [`membership`] tells a group's leader
 //! which Raft configuration change to propose next. [`founding`] decides when servers create a cluster, and
-//! [`leaders`] which groups should be led from another host.
+//! [`leaders`] which groups should be led from another host. [`shards`] is what cluster clients see.
 //!
 //! # Invariants
 //!
@@ -28,4 +28,5 @@ pub mod overview;
 pub mod planning;
 pub mod provisioning;
 pub mod reports;
+pub mod shards;
 pub mod topology;

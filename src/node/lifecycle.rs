@@ -84,6 +84,7 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     let repairing = Arc::clone(node);
     spawn_thread("libraries", move || super::libraries::keep_repairing(&repairing))?;
     super::affinity::start_checks(node)?;
+    super::shards::start_updates(node)?;
     let starting = Arc::clone(node);
     let port = listener.port();
     spawn_thread("start", move || match start(&starting, port) {

@@ -18,6 +18,7 @@
 //! | `monitoring` | Health, metrics and reports |
 //! | `affinity` | One master for each Redis client that connects to several nodes |
 //! | `copies` | Counts the followers that have the acknowledged writes |
+//! | `shards` | The owners that cluster clients are sent to |
 //! | `lifecycle` | The main thread, and graceful shutdown |
 //! | `service` | Serves the requests of other nodes and of operators |
 
@@ -32,6 +33,7 @@ mod monitoring;
 mod peers;
 mod roles;
 mod service;
+mod shards;
 mod shared;
 mod start;
 mod storage;
@@ -103,6 +105,7 @@ pub struct Node {
     /// See [`Node::is_cut_off`].
     is_cut_off: AtomicBool,
     affinities: Arc<Mutex<affinity::Table>>,
+    shards: shards::Shards,
 }
 
 impl Node {
@@ -146,6 +149,7 @@ impl Node {
             upstream_seen: Mutex::default(),
             is_cut_off: AtomicBool::new(false),
             affinities: Arc::default(),
+            shards: shards::Shards::default(),
         }))
     }
 
