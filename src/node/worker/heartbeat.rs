@@ -5,6 +5,7 @@ use super::{Wakeup, Worker};
 use crate::api::{ClusterView, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
+use crate::cluster::shards::SETTLE_TIME;
 use crate::cluster::topology::{Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shared::known_addresses::{self, KnownAddresses};
@@ -19,8 +20,8 @@ use crate::store::identity::NodeKind;
 use crate::telemetry::stderr;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The heartbeat interval. There is no backoff, so a restarted master hears from every worker within seconds.
@@ -31,6 +32,8 @@ const TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long a master's report on the other workers counts as current. It covers two rounds that each wait for an
 /// unresponsive master.
 const LIVENESS_LIFETIME: Duration = Duration::from_secs(4);
+/// See [`Heartbeat::must_linger`].
+const LINGER_TIME: Duration = SETTLE_TIME.saturating_mul(2);
 
 /// The state of the heartbeat thread.
 #[derive(Default)]
@@ -44,6 +47,8 @@ pub struct Heartbeat {
     liveness: Mutex<Arc<ReceivedLiveness>>,
     /// When a master last sent or confirmed `liveness`.
     liveness_at: Mutex<Option<Instant>>,
+    /// When the worker learned that its group has been dissolved.
+    dissolved_at: OnceLock<Instant>,
 }
 
 /// The leaders, voters and live workers from the last reply that included them.
@@ -131,6 +136,16 @@ impl Heartbeat {
         let registered = self.is_registered();
         let error = self.last_error.lock().as_ref().map(Error::to_string);
         serde_json::json!({ "registered": registered, "last_error": error })
+    }
+
+    /// Returns whether a drained worker must keep running. A cluster client may know only the members of a dissolved
+    /// group, and learns of the others from their redirects.
+    fn must_linger(&self, worker: &Worker) -> bool {
+        let view = worker.shared.view();
+        let group = worker.group().and_then(|group| view.group(group));
+        worker.shared.options.cluster_port.is_some()
+            && group.is_none_or(|group| group.members.is_empty())
+            && self.dissolved_at.get_or_init(Instant::now).elapsed() < LINGER_TIME
     }
 
     /// Runs one round and logs changes in connectivity. Fails only if the worker must exit.
@@ -279,6 +294,7 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
             worker.shared.request_stop(Exit::StartAgain);
             return Ok(false);
         }
+        Some(_) if reply.is_drained && worker.heartbeat.must_linger(worker) => return Ok(false),
         Some(_) if reply.is_drained => {
             let who = if worker.shared.is_server() {
                 "this server".to_owned()
