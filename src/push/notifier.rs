@@ -14,8 +14,8 @@ use crate::access::Caller;
 use crate::api::slots::split_database;
 use crate::clock::{self, Instant};
 use crate::error::Result;
-use crate::kv::NotifyFlags;
 use crate::kv::changes::{Event, EventKind};
+use crate::kv::{Message, NotifyFlags};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -237,14 +237,17 @@ impl Push {
         for event in events {
             match &event.kind {
                 EventKind::Change(change) if is_followed(&change.key) => changes.push(&**change),
-                EventKind::Notification(notification) if is_followed(&notification.key) => {
-                    messages.extend(notification.messages(flags))
-                }
+                EventKind::Notification { group, notification } if is_followed(&notification.key) => messages
+                    .extend(
+                        notification
+                            .messages(flags)
+                            .map(|message| Message { group: Some(*group), ..message }),
+                    ),
                 EventKind::Cleared => {
                     self.tracking(notifier.database).invalidate(&std::mem::take(&mut changes)).await;
                     self.tracking(notifier.database).flush();
                 }
-                EventKind::Change(_) | EventKind::Notification(_) => {}
+                EventKind::Change(_) | EventKind::Notification { .. } => {}
                 // After a reset, the watcher fails.
                 EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
             }

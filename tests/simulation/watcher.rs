@@ -428,7 +428,7 @@ impl Watcher {
                 self.mirror.check_reached(history, &awaited)?;
             }
             EventKind::Progress => {}
-            EventKind::Notification(_) | EventKind::Cleared => {
+            EventKind::Notification { .. } | EventKind::Cleared => {
                 return Err(format!("received {:?}", event.kind));
             }
             EventKind::Reset(reason) => {

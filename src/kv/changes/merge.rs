@@ -214,7 +214,9 @@ impl Merge {
     fn process_record(&mut self, group: u32, record: FeedRecord) -> Result<Option<EventKind>, ResetReason> {
         match record {
             FeedRecord::Change(change) => return Ok(Some(EventKind::Change(change))),
-            FeedRecord::Notification(notification) => return Ok(Some(EventKind::Notification(notification))),
+            FeedRecord::Notification(notification) => {
+                return Ok(Some(EventKind::Notification { group, notification }));
+            }
             FeedRecord::Reset(ResetReason::Cleared) if self.outlives_clears => {
                 return Ok(Some(EventKind::Cleared));
             }

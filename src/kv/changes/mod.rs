@@ -212,8 +212,8 @@ pub enum EventKind {
     Progress,
     /// The feed ends here.
     Reset(ResetReason),
-    /// A keyspace notification. Only a [complete](Filter::is_complete) feed has them.
-    Notification(Arc<Notification>),
+    /// A keyspace notification from `group`. Only a [complete](Filter::is_complete) feed has them.
+    Notification { group: u32, notification: Arc<Notification> },
     /// A group was cleared. Unless the merge [outlives clears](Merge::outlive_clears), that is a reset instead.
     Cleared,
 }
@@ -226,7 +226,7 @@ impl EventKind {
             EventKind::Synced => "synced",
             EventKind::Progress => "progress",
             EventKind::Reset(_) => "reset",
-            EventKind::Notification(_) => "notification",
+            EventKind::Notification { .. } => "notification",
             EventKind::Cleared => "cleared",
         }
     }

@@ -168,7 +168,7 @@ fn drain(merge: &mut Merge, groups: &[Group], mut events: Vec<Event>) -> Vec<Str
     }
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(3)]).into_owned();
     let describe = |event: Event| match &event.kind {
-        EventKind::Notification(_) | EventKind::Cleared => unreachable!("the feed is not complete"),
+        EventKind::Notification { .. } | EventKind::Cleared => unreachable!("the feed is not complete"),
         EventKind::Change(change) => {
             let value = change.value.as_ref().map_or(String::new(), |value| format!("={}", text(value)));
             Some(format!("{} {}{value}", event.kind.name(), text(&change.key)))

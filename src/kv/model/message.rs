@@ -30,12 +30,15 @@ pub struct Message {
     /// The database that owns the channel. The tokens of a database have channels of their own, and all other clients
     /// share theirs, whichever database they have selected. See [`Message::among`].
     pub database: Option<DatabaseId>,
+    /// For a keyspace notification, the group that has changed the key. Those messages never leave their node.
+    #[serde(skip)]
+    pub group: Option<u32>,
 }
 
 impl Message {
     /// Creates a message on a shared channel of `PUBLISH`.
     pub fn new(channel: Blob, payload: Blob) -> Message {
-        Message { channel, payload, is_sharded: false, database: None }
+        Message { channel, payload, is_sharded: false, database: None, group: None }
     }
 
     /// Moves the message to the channels that `caller` uses.

@@ -211,7 +211,7 @@ fn encode(event: &Event, key: &CursorKey, database: Namespace, mut slice: Vec<u8
             serde_json::to_writer(&mut slice, &WatchReset { reason: reason.as_str().to_owned() })
         }
         // An `EventSource` ignores events without data.
-        EventKind::Synced | EventKind::Progress | EventKind::Notification(_) | EventKind::Cleared => {
+        EventKind::Synced | EventKind::Progress | EventKind::Notification { .. } | EventKind::Cleared => {
             serde_json::to_writer(&mut slice, &serde_json::Map::new())
         }
     };
