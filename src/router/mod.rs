@@ -42,6 +42,7 @@ pub use dispatcher::{
     REPLY_MARGIN,
 };
 pub use errors::{NO_QUORUM_HINT, moved, no_leader, no_routes};
+pub use keyspace::Scope;
 pub use keyspace::delete_prefix::PrefixDeletion;
 pub use metering::metered;
 pub use pipeline::Pipeline;

@@ -22,7 +22,7 @@ use crate::node::peers::endpoints::{
 };
 use crate::node::shared::starting_error;
 use crate::node::storage::bootstrap::read_topology;
-use crate::router::{Host as _, Options};
+use crate::router::{Host as _, Options, Scope};
 use crate::rpc::Json;
 use futures_util::StreamExt as _;
 use futures_util::future::{join, join_all};
@@ -47,7 +47,8 @@ impl Node {
     /// [`ErrorCode::Starting`].
     pub async fn list_databases(&self, caller: &Caller) -> Result<Vec<DatabaseStatus>> {
         self.check_routes()?;
-        let counting = self.router.count(caller, caller.own_database(), Options::new(LOOKUP_TIMEOUT));
+        let counting =
+            self.router.count(caller, caller.own_database(), &Scope::Cluster, Options::new(LOOKUP_TIMEOUT));
         let (reported, counts) = join(ask_masters_for_list(self), counting).await;
         let view = self.view();
         let mut databases = Vec::new();
@@ -168,8 +169,10 @@ pub(super) async fn serve(
         DatabaseRequest::Describe(database) => {
             let number = find(&topology, &database)?;
             let mut progress = admin.progress(number);
-            if let Ok(counts) =
-                node.router.count(&Caller::admin(), Some(number), Options::new(LOOKUP_TIMEOUT)).await
+            if let Ok(counts) = node
+                .router
+                .count(&Caller::admin(), Some(number), &Scope::Cluster, Options::new(LOOKUP_TIMEOUT))
+                .await
             {
                 set_size(&mut progress.database, &counts);
             }
@@ -261,8 +264,10 @@ async fn create(
             return earlier_attempt().ok_or(error);
         }
         // The last heartbeat may lack recent writes.
-        let counts =
-            node.router.count(&Caller::admin(), Some(number), Options::new(deadline.remaining())).await?;
+        let counts = node
+            .router
+            .count(&Caller::admin(), Some(number), &Scope::Cluster, Options::new(deadline.remaining()))
+            .await?;
         if counts.get(number).bytes > 0 {
             continue;
         }

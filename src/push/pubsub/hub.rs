@@ -68,6 +68,13 @@ pub(super) struct TopicQuery {
     pub tenant: Tenant,
 }
 
+impl TopicQuery {
+    pub(super) fn new(caller: &Caller, topic: Topic, filter: Option<Blob>) -> TopicQuery {
+        let prefix = caller.prefix().to_vec().into();
+        TopicQuery { database: caller.database_id(), topic, prefix, filter, tenant: caller.tenant() }
+    }
+}
+
 pub(super) type SubscriberId = (Tenant, u64);
 
 /// Selects subscribers.

@@ -92,6 +92,24 @@ impl Push {
         Ok(self.ask_and_sum(length, question, timeout).await)
     }
 
+    /// Like [`Push::count_subscribers`], for this node only.
+    pub fn count_local_subscribers(
+        &self,
+        caller: &Caller,
+        topic: Topic,
+        channels: &[Blob],
+    ) -> Result<Vec<u64>> {
+        channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
+        Ok(self.pubsub.hub.count_subscribers(caller.database_id(), topic, channels))
+    }
+
+    /// Returns the number of patterns on this node that start with the caller's prefix. Fails like [`Push::list_topics`].
+    pub async fn count_local_patterns(&self, caller: &Caller, timeout: Duration) -> Result<usize> {
+        let listing = TopicQuery::new(caller, Topic::Pattern, None);
+        let patterns = self.list_local_topics(&listing, Instant::now() + timeout).await?;
+        Ok(patterns.iter().filter(|name| check_channel(caller, name).is_ok()).count())
+    }
+
     /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
     /// prefix, and match `filter`.
     ///
@@ -111,13 +129,7 @@ impl Push {
             let detail = format!("the pattern exceeds {MAX_FILTER_LEN} bytes");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
         }
-        let listing = TopicQuery {
-            database: caller.database_id(),
-            topic,
-            prefix: caller.prefix().to_vec().into(),
-            filter,
-            tenant: caller.tenant(),
-        };
+        let listing = TopicQuery::new(caller, topic, filter);
         let mut names = BTreeSet::new();
         for answer in self.ask_all(Question::List(listing), timeout).await {
             names.extend(answer?.names.into_iter().filter(|name| check_channel(caller, name).is_ok()));

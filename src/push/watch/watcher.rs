@@ -14,7 +14,7 @@ use crate::kv::changes::{
 use crate::kv::{ListEntry, Page};
 use crate::limits::{Reservation, pools};
 use crate::push::Push;
-use crate::router::{DEFAULT_TIMEOUT, Options};
+use crate::router::{DEFAULT_TIMEOUT, Options, Scope};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -232,8 +232,11 @@ impl Watcher {
         let start = Instant::now();
         let result = match self.listing.as_ref().and_then(|listing| listing.query()) {
             Some(query) => {
-                let page =
-                    self.push.router.list_page(&self.caller, query, Options::new(DEFAULT_TIMEOUT)).await;
+                let page = self
+                    .push
+                    .router
+                    .list_page(&self.caller, query, &Scope::Cluster, Options::new(DEFAULT_TIMEOUT))
+                    .await;
                 page.map(|(page, _)| self.deliver_page(page, events))
             }
             None => {

@@ -10,7 +10,7 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
 use crate::limits::pools;
-use crate::router::{Options, Router};
+use crate::router::{Options, Router, Scope};
 use std::time::Duration;
 
 /// The number of keys that are listed per request, unless the caller sets a limit.
@@ -62,7 +62,7 @@ impl Router {
         let mut query = ListQuery { prefix, after, limit: limit.unwrap_or(PAGE_KEYS), values: false };
         loop {
             self.check_deletion_may_continue(began)?;
-            let (page, _) = self.list(caller, query.clone(), options).await?;
+            let (page, _) = self.list(caller, query.clone(), &Scope::Cluster, options).await?;
             let keys = page.keys.into_iter().map(|listed| Key::from_stored(listed.key.0.into()));
             let keys = keys.collect::<Result<Vec<Key>>>()?;
             // The number of concurrent deletions is not limited, so their pages are charged to the memory budget.

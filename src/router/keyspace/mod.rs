@@ -36,6 +36,15 @@ const FLUSH_BATCH_KEYS: usize = 1000;
 /// How long a flush may keep listing and deleting keys.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The groups that an operation covers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scope {
+    /// All owners, with each slot exactly once.
+    Cluster,
+    /// These groups, with whichever slots they have when they reply.
+    Groups(BTreeSet<u32>),
+}
+
 impl Router {
     /// Returns one page of keys, along with its maximum staleness in milliseconds, if known.
     ///
@@ -46,9 +55,10 @@ impl Router {
         &self,
         caller: &Caller,
         query: ListQuery,
+        scope: &Scope,
         options: Options,
     ) -> Result<(ListPage, Option<u64>)> {
-        let (page, lag_ms) = self.list_page(caller, query, options).await?;
+        let (page, lag_ms) = self.list_page(caller, query, scope, options).await?;
         let after = page.after.map(|after| JsonBytes(after.to_vec()));
         Ok((ListPage { keys: page.entries.into_iter().map(listed_key).collect(), after }, lag_ms))
     }
@@ -74,6 +84,7 @@ impl Router {
         &self,
         caller: &Caller,
         database: Option<u8>,
+        scope: &Scope,
         options: Options,
     ) -> Result<DatabaseCounts> {
         let databases = database.map_or_else(|| caller.databases(), Databases::only);
@@ -88,7 +99,7 @@ impl Router {
             reply => Err(reply.unexpected()),
         };
         let counted = self
-            .read_owners(caller, KeyspaceCommand::Count(slots.clone()), &slots, options, usize::MAX, add)
+            .read_owners(caller, KeyspaceCommand::Count(slots.clone()), &slots, scope, options, add)
             .await;
         counted.map(|(totals, _)| totals)
     }
@@ -143,9 +154,15 @@ impl Router {
     /// # Errors
     ///
     /// Returns the same errors as [`Router::execute`], or `UnknownOutcome` if only some keys were removed.
-    pub async fn flush(&self, caller: &Caller, database: Option<u8>, options: Options) -> Result<()> {
+    pub async fn flush(
+        &self,
+        caller: &Caller,
+        database: Option<u8>,
+        scope: &Scope,
+        options: Options,
+    ) -> Result<()> {
         let mut has_progressed = false;
-        match self.remove_keys(caller, database, options, &mut has_progressed).await {
+        match self.remove_keys(caller, database, scope, options, &mut has_progressed).await {
             Err(error) if has_progressed => {
                 // The outcome of `error` is left out, because it holds only for the step that failed.
                 let cause = error.detail();
@@ -161,6 +178,7 @@ impl Router {
         &self,
         caller: &Caller,
         query: ListQuery,
+        scope: &Scope,
         options: Options,
     ) -> Result<(Page, Option<u64>)> {
         let began = Instant::now();
@@ -176,20 +194,29 @@ impl Router {
             reply => Err(reply.unexpected()),
         };
         let slots = slots_in(database_of_prefix(&query.prefix));
-        self.read_owners(caller, KeyspaceCommand::List(query), &slots, options, CONCURRENT_PAGES, add).await
+        self.read_owners(caller, KeyspaceCommand::List(query), &slots, scope, options, add).await
     }
 
-    /// Sends a read to the owners of `slots` and folds the replies with `add`, until they cover each of them exactly once.
+    fn groups_in(&self, scope: &Scope, slots: &SlotSet) -> Result<BTreeSet<u32>> {
+        match scope {
+            Scope::Cluster => self.groups_owning(slots),
+            Scope::Groups(groups) => self.check_routes().map(|()| groups.clone()),
+        }
+    }
+
+    /// Sends a read to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
     /// Also returns the maximum lag among the replies.
     async fn read_owners<T: Default>(
         &self,
         caller: &Caller,
         command: KeyspaceCommand,
         slots: &SlotSet,
+        scope: &Scope,
         mut options: Options,
-        concurrency: usize,
         mut add: impl FnMut(&mut T, &mut Coverage, Reply) -> Result<()>,
     ) -> Result<(T, Option<u64>)> {
+        let concurrency =
+            if matches!(command, KeyspaceCommand::Count(_)) { usize::MAX } else { CONCURRENT_PAGES };
         let deadline = Instant::now() + options.timeout;
         let is_late = || Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline;
         let timed_out = || {
@@ -200,7 +227,7 @@ impl Router {
         let mut is_retry = false;
         loop {
             // Ask the groups in the view, and those that the previous replies named as new owners.
-            let groups = &self.groups_owning(slots)? | &new_owners;
+            let groups = &self.groups_in(scope, slots)? | &new_owners;
             let reads = stream::iter(groups).map(|group| {
                 let options = Options { timeout: deadline.remaining(), ..options };
                 self.execute_on(caller, group, Transaction::single(command.clone()), options)
@@ -224,7 +251,7 @@ impl Router {
             }
 
             // A migration between two replies can leave a slot out, or count it twice. In that case, start over.
-            if coverage.is_exact(slots) {
+            if *scope != Scope::Cluster || coverage.is_exact(slots) {
                 return Ok((folded, max_lag_ms));
             }
             if self.host.view().slots.ranges().is_empty() {
@@ -248,13 +275,14 @@ impl Router {
         &self,
         caller: &Caller,
         database: Option<u8>,
+        scope: &Scope,
         options: Options,
         has_progressed: &mut bool,
     ) -> Result<()> {
         let began = Instant::now();
         let mut emptied = SlotSet::default();
         let wanted = slots_in(database);
-        for group in self.groups_owning(&wanted)? {
+        for group in self.groups_in(scope, &wanted)? {
             let flush = Transaction::single(KeyspaceCommand::Flush { database });
             match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
                 Reply::Flushed(slots) => emptied = emptied.union(&slots.intersection(&wanted)),
@@ -274,7 +302,7 @@ impl Router {
             let mut query =
                 ListQuery { prefix: prefix.into(), after: None, limit: FLUSH_PAGE_KEYS, values: false };
             loop {
-                let (page, _) = self.list_page(caller, query.clone(), options).await?;
+                let (page, _) = self.list_page(caller, query.clone(), scope, options).await?;
                 let keys = page.entries.into_iter().filter_map(|entry| Key::from_stored(entry.key).ok());
                 let remaining: Vec<Key> = keys.filter(|key| !emptied.contains(key.slot())).collect();
                 for batch in remaining.chunks(FLUSH_BATCH_KEYS) {

@@ -4,7 +4,7 @@
 //! if one group has counted keys beyond the point where another has stopped, all are asked again, up to that point. A
 //! page thus covers one range of keys in every slot, and its cursor stays valid when slots migrate.
 
-use super::CONCURRENT_PAGES;
+use super::Scope;
 use super::merge::Coverage;
 use crate::access::Caller;
 use crate::api::Usage;
@@ -43,8 +43,7 @@ impl Router {
         let steps = loop {
             let command = KeyspaceCommand::Usage(Box::new(query.clone()));
             let options = Options { timeout: deadline.remaining(), ..options };
-            let (steps, _) =
-                self.read_owners(caller, command, &slots, options, CONCURRENT_PAGES, add).await?;
+            let (steps, _) = self.read_owners(caller, command, &slots, &Scope::Cluster, options, add).await?;
             let Some(end) = steps.iter().filter_map(|step| step.after.as_ref()).min() else { break steps };
             query.until = Some(end.clone());
             if steps.iter().all(|step| step.last_counted <= *end) {

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{CommandErrorKind, Reply, ValueData, format_double};
 use crate::limits::{MAX_INLINE_ARGUMENTS, UNCHARGED_BYTES, blocking, pools};
 use crate::node::{Node, ReportKind};
-use crate::router::Options;
+use crate::router::{Options, Scope};
 use crate::server::admission::OpenConnection;
 use actix_web::HttpResponse;
 use bytes::Bytes;
@@ -137,7 +137,7 @@ pub async fn session(call: Call<'_>) -> HttpResponse {
     let counts = if caller.is_restricted() {
         None
     } else {
-        call.node.router.count(caller, None, Options::new(COUNT_TIMEOUT)).await.ok()
+        call.node.router.count(caller, None, &Scope::Cluster, Options::new(COUNT_TIMEOUT)).await.ok()
     };
     let describe = |db: u8| json!({ "db": db, "keys": counts.as_ref().map(|counts| counts.get(db).keys) });
     let databases: Value = caller.databases().iter().map(describe).collect();

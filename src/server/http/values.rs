@@ -21,7 +21,7 @@ use crate::kv::{
     StringCommand, Transaction, Ttl, UploadCommand, UploadId, ValueData,
 };
 use crate::limits::{blocking, pools};
-use crate::router::{Download, Put};
+use crate::router::{Download, Put, Scope};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
 use actix_web::body::{BoxBody, SizedStream};
@@ -272,7 +272,8 @@ pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
         Key::from_stored(bound.clone())?;
     }
     let stale = call.query.is_stale()?;
-    let (mut page, lag) = call.node.router.list(call.caller, query, call.options()?.stale(stale)).await?;
+    let (mut page, lag) =
+        call.node.router.list(call.caller, query, &Scope::Cluster, call.options()?.stale(stale)).await?;
     // Serializing a full page takes milliseconds.
     let serialize = move || {
         let keys = page.keys.iter_mut().map(|listed| &mut listed.key).chain(&mut page.after);

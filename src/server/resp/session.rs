@@ -10,7 +10,7 @@ use crate::encoding::codec::Blob;
 use crate::kv::CommandError;
 use crate::kv::types::args::Args;
 use crate::node::Node;
-use crate::router::Options;
+use crate::router::{Options, Scope};
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
 use bytes::Bytes;
@@ -96,6 +96,8 @@ pub(super) struct Session {
     pub replication: Replication,
     pub reply_mode: ReplyMode,
     pub sync: SyncOptions,
+    /// Whether a cluster client has sent `READONLY`.
+    pub reads_from_replica: bool,
     pub tracking: Option<Arc<Tracking>>,
     /// Whether `CLIENT CACHING` applies to the next command or transaction.
     pub overrides_caching: bool,
@@ -121,6 +123,7 @@ impl Session {
             replication: Replication::Initial,
             reply_mode: ReplyMode::On,
             sync: SyncOptions::default(),
+            reads_from_replica: false,
             tracking: None,
             overrides_caching: false,
             closing: false,
@@ -146,6 +149,29 @@ impl Session {
     /// Returns the options of this client's commands.
     pub(super) fn options(&self) -> Options {
         Options::new(self.node.options().command_timeout)
+    }
+
+    /// Returns the groups that commands such as `SCAN` cover. A cluster client adds up the replies of all shards.
+    pub(super) fn scope(&self) -> Scope {
+        if self.port != Port::Cluster {
+            return Scope::Cluster;
+        }
+        Scope::Groups(
+            self.node.current_shards().own_shard().map(|shard| shard.groups.clone()).unwrap_or_default(),
+        )
+    }
+
+    /// Returns the only database that the client's port has, or `None` if it has all.
+    pub(super) fn port_database(&self) -> Option<u8> {
+        (self.port == Port::Cluster).then_some(0)
+    }
+
+    /// Checks that the port and the token allow `SELECT database`.
+    pub(super) fn check_selectable(&self, database: u8) -> Result<(), CommandError> {
+        if self.port_database().is_some_and(|only| only != database) {
+            return Err(CommandError::new("ERR SELECT is not allowed in cluster mode"));
+        }
+        self.caller()?.check_database(Some(database)).map_err(|error| from_error(&error))
     }
 
     /// Writes an audit line that names this client and `what`.

@@ -36,6 +36,8 @@ pub(super) struct TransactionState {
     /// Whether a `WATCH` returned an error. If the client pipelined `WATCH` and `EXEC`, the transaction must not
     /// run without its preconditions.
     watch_failed: bool,
+    /// On the cluster port, the slot of the watched and queued keys.
+    pub slot: Option<u16>,
     /// The reservation from the node's budget for open transactions. Small transactions need none.
     memory: Option<Reservation>,
 }
@@ -170,7 +172,7 @@ impl TransactionState {
             && let (Ok(database), Some(queue)) = (args().database_at(1), &mut self.queue)
         {
             // If this failed only in `EXEC`, the commands after it would run in the wrong database.
-            caller.check_database(Some(database)).map_err(|error| from_error(&error))?;
+            session.check_selectable(database)?;
             queue.database = Some(database);
         }
 

@@ -74,8 +74,7 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
     let spec = env.node_spec("master", port, &["--join", &free_port().to_string()]);
     let _master = ChildGuard(spec.command().stderr(Stdio::null()).spawn().unwrap());
     let mut redis = wait_until("the master listens", || Redis::connect(port).ok());
-    for command in ["GET a", "BLPOP a 1", "DBSIZE", "SCAN 0", "CLUSTER INFO", "CLUSTER SLOTS", "PUBLISH a b"]
-    {
+    for command in ["GET a", "BLPOP a 1", "DBSIZE", "SCAN 0", "PUBLISH a b"] {
         redis.query(command).unwrap().assert_error("LOADING");
     }
     assert!(redis_text(port, "INFO persistence").contains("loading:1"));
@@ -86,19 +85,22 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
 
 #[test]
 fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
-    let SplitCluster { master, worker, env } = &mut SplitCluster::start();
+    let cluster_port = free_port();
+    let SplitCluster { master, worker, env } =
+        &mut SplitCluster::start_with(&["--cluster-port", &cluster_port.to_string()]);
     let mut other = env.worker(master);
     env.run_at(master, &["rebalance"]).assert_exit(0);
     wait_until("the slots have moved", || {
         (slot_counts(worker.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
     });
-    let state_is = |port, state| redis_text(port, "CLUSTER INFO").contains(&format!("cluster_state:{state}"));
-    wait_until("the cluster is healthy", || state_is(worker.port, "ok").then_some(()));
+    let state_is =
+        |state| redis_text(cluster_port, "CLUSTER INFO").contains(&format!("cluster_state:{state}"));
+    wait_until("the cluster is healthy", || state_is("ok").then_some(()));
     assert!(!master.get("/metrics").text().contains("catstore_keys "), "a master stores no keys");
 
     master.kill();
     other.kill();
-    wait_until("the master's last report has expired", || state_is(worker.port, "unknown").then_some(()));
+    wait_until("the master's last report has expired", || state_is("unknown").then_some(()));
     let view = worker.get("/cluster").json();
     let state = |group: &Value| [group["leader"].clone(), group["members"][0]["alive"].clone()];
     assert_eq!(state(&view["groups"][0]), [json!(0), json!(true)], "{view}");
@@ -115,5 +117,5 @@ fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
     });
     assert_eq!(status["workers"][1]["alive"], false, "{status}");
     assert!(master.get("/cluster").json()["groups"][1]["leader"].is_null());
-    wait_until("the worker learns of the failure", || state_is(worker.port, "fail").then_some(()));
+    wait_until("the worker learns of the failure", || state_is("fail").then_some(()));
 }

@@ -20,7 +20,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ),
     ("BGSAVE LASTSAVE PSYNC REPLCONF SAVE SYNC", "it concerns the files of the server"),
     ("ACL AUTH CLIENT HELLO QUIT RESET", "it manages the connection"),
-    ("ASKING READONLY READWRITE", "it is accepted without effect"),
+    ("ASKING READONLY READWRITE", "it needs the cluster port"),
 ];
 
 /// The fields of `XINFO` whose values are times or details of the encoding, and those that Redis 7.4 lacks.

@@ -158,18 +158,10 @@ fn counts_and_flushes_are_exact_around_migrations() {
 }
 
 #[test]
-fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial() {
+fn every_node_sees_each_key_once_and_a_failed_flush_is_reported_as_partial() {
     let cluster = Cluster::start();
     let mut second = add_group(&cluster);
     fill(&mut connect(&second), "key", 200, &["x"]);
-    let slots = |node: &Node| query_db(node, 0, "CLUSTER SLOTS");
-    let agree = || slots(cluster.gateway()) == slots(&second) && slots(&cluster.server) == slots(&second);
-    wait_until("all nodes advertise the same topology", || agree().then_some(()));
-    let primary = |range| items(items(range).remove(2)).remove(1);
-    let primaries: Vec<Value> = items(slots(&second)).into_iter().map(primary).collect();
-    assert_eq!(primaries, [Value::Integer(cluster.server.port.into())]);
-    assert_eq!(text(query_db(&second, 0, "CLUSTER NODES")).matches("master").count(), 1);
-    assert_eq!(items(query_db(&second, 0, "CLUSTER SHARDS")).len(), 1);
     for node in [cluster.gateway(), &cluster.server, &second] {
         assert_eq!(query_db(node, 0, "DBSIZE"), Value::Integer(200));
         assert_eq!(items(query_db(node, 0, "KEYS *")).len(), 200);
@@ -178,19 +170,6 @@ fn cluster_clients_see_each_key_once_and_a_failed_flush_is_reported_as_partial()
     second.kill();
     assert_error(query_db(&cluster.server, 0, "FLUSHALL"), "partially applied");
     assert!(!text(query_db(&cluster.server, 0, "INFO")).contains("# Keyspace"));
-    let state = || text(query_db(&cluster.server, 0, "CLUSTER INFO"));
-    wait_until("the failure is reported", || state().contains("cluster_state:fail").then_some(()));
-}
-
-#[test]
-fn cluster_clients_are_not_sent_to_a_dead_primary() {
-    let mut cluster = Cluster::start();
-    let second = add_group(&cluster);
-    cluster.server.kill();
-    let primary = || items(items(items(query_db(&second, 0, "CLUSTER SLOTS")).remove(0)).remove(2)).remove(1);
-    wait_until("the live worker is the primary", || {
-        (primary() == Value::Integer(second.port.into())).then_some(())
-    });
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod block_strings;
 mod blocking;
 mod caching;
+mod cluster_port;
 mod computed_values;
 mod differential;
 mod field_expiry;

@@ -1,25 +1,113 @@
-//! The Redis Cluster commands. Every node serves all keys, so cluster clients see a single shard.
+//! The Redis Cluster commands, which describe the [shards](crate::cluster::shards). They work only on the cluster port.
 
 use super::topology::{host_and_port, offset};
-use super::{CommandResult, Spec, bulk, fields, session};
+use super::{Behavior, CommandResult, Handler, Spec, bulk, fields, keyspace, row, session};
 use crate::api::slots::{HASH_SLOT_COUNT, hash_slot};
-use crate::api::{ClusterView, GroupView, MemberView};
+use crate::api::{ClusterView, GroupView, MemberView, SlotSpan};
+use crate::cluster::shards::{Shard, ShardMap};
 use crate::kv::types::args::{Args, excerpt};
+use crate::kv::types::spec::{KeySpec, NO_KEYS};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
+use crate::node::address::host_of;
 use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
+use bytes::Bytes;
 
 pub(super) const COMMANDS: &[Spec] = &[
-    session("asking", 1, "fast", |_, _| Ok(Reply::Ok)),
+    session("asking", 1, "fast", |session, _| check_port(session).map(|()| Reply::Ok)),
     session("cluster", -2, "stale", cluster),
-    session("readonly", 1, "loading stale fast", |_, _| Ok(Reply::Ok)),
-    session("readwrite", 1, "loading stale fast", |_, _| Ok(Reply::Ok)),
+    session("readonly", 1, "loading stale fast", |session, _| allow_replica_reads(session, true)),
+    session("readwrite", 1, "loading stale fast", |session, _| allow_replica_reads(session, false)),
 ];
 
-/// Returns the Redis Cluster ID of a node, which consists of 40 hexadecimal digits.
-fn node_id(view: &ClusterView, index: u32) -> String {
-    format!("{:0<32.32}{index:08x}", view.cluster)
+/// Stands in for the row of `CLUSTER` if the subcommand [reads keys](reads_keys).
+pub(super) static KEYS_IN_SLOT: Spec = row(
+    "cluster",
+    -2,
+    "readonly",
+    NO_KEYS,
+    Handler::Keyspace(|session, args| Box::pin(keys_in_slot(session, args))),
+);
+
+/// Its kind is not `CrossSlot`, which makes `catstore status` advise a placement. None would help.
+pub(in crate::server::resp) const CROSS_SLOT: CommandError =
+    CommandError::new("CROSSSLOT Keys in request don't hash to the same slot");
+
+/// Returns the error that sends a client to the primary of `shard`.
+pub(in crate::server::resp) fn moved(slot: u16, shard: &Shard) -> CommandError {
+    let (host, port) = endpoint(&shard.primary);
+    format!("MOVED {slot} {host}:{port}").into()
+}
+
+/// Returns the hash slot of a request with a valid arity, or `None` if it has no keys or they cannot be found.
+pub(in crate::server::resp) fn slot_of(
+    session: &Session,
+    spec: &Spec,
+    arguments: &[Bytes],
+) -> Result<Option<u16>, CommandError> {
+    if spec.has(Behavior::RunsScript) {
+        let count = session.args(arguments).integer(2).ok().and_then(|count| usize::try_from(count).ok());
+        let keys = count.and_then(|count| arguments.get(3..)?.get(..count)).unwrap_or_default();
+        // As for the router, an empty name stands for a key that the script does not need.
+        return common_slot(keys.iter().filter(|key| !key.is_empty()));
+    }
+    if spec.has_movable_keys
+        && let Handler::Data(parse) = spec.handler
+    {
+        let Ok(command) = parse(&session.args(arguments)) else { return Ok(None) };
+        return common_slot(command.keys().iter().map(|key| key.name()));
+    }
+    let KeySpec { first: first @ 1.., last, step, .. } = spec.keys else { return Ok(None) };
+    let last = if last < 0 { arguments.len() as i64 + last } else { last };
+    common_slot(
+        arguments.get(first as usize..=last as usize).unwrap_or_default().iter().step_by(step as usize),
+    )
+}
+
+fn common_slot(keys: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<Option<u16>, CommandError> {
+    let mut slots = keys.map(|key| hash_slot(key.as_ref()));
+    let first = slots.next();
+    if slots.all(|slot| Some(slot) == first) { Ok(first) } else { Err(CROSS_SLOT) }
+}
+
+fn check_port(session: &Session) -> Result<(), CommandError> {
+    match session.port {
+        Port::Cluster => Ok(()),
+        Port::Main | Port::SentinelData => {
+            Err(CommandError::new("ERR This instance has cluster support disabled"))
+        }
+    }
+}
+
+fn allow_replica_reads(session: &mut Session, is_allowed: bool) -> CommandResult {
+    check_port(session)?;
+    session.reads_from_replica = is_allowed;
+    Ok(Reply::Ok)
+}
+
+pub(super) fn reads_keys(subcommand: &[u8]) -> bool {
+    subcommand.eq_ignore_ascii_case(b"countkeysinslot") || subcommand.eq_ignore_ascii_case(b"getkeysinslot")
+}
+
+/// `CLUSTER COUNTKEYSINSLOT slot` and `CLUSTER GETKEYSINSLOT slot count`.
+async fn keys_in_slot(session: &Session, args: &Args<'_>) -> CommandResult {
+    check_port(session)?;
+    let valid_slot = |number: i64| u16::try_from(number).ok().filter(|slot| *slot < HASH_SLOT_COUNT);
+    match (&args.option(1)[..], args.len()) {
+        ("COUNTKEYSINSLOT", 3) => {
+            let slot = valid_slot(args.integer(2)?).ok_or(CommandError::new("ERR Invalid slot"))?;
+            keyspace::count_in_slot(session, slot).await
+        }
+        ("GETKEYSINSLOT", 4) => {
+            let (Some(slot), Ok(limit)) = (valid_slot(args.integer(2)?), usize::try_from(args.integer(3)?))
+            else {
+                return Err(CommandError::new("ERR Invalid slot or number of keys"));
+            };
+            keyspace::keys_in_slot(session, slot, limit).await
+        }
+        _ => Err(args.unknown_subcommand()),
+    }
 }
 
 /// Returns whether the group can serve requests, or `None` if this node cannot tell.
@@ -38,7 +126,7 @@ fn is_available(group: &GroupView) -> Option<bool> {
     }
 }
 
-fn cluster_info(view: &ClusterView) -> String {
+fn cluster_info(view: &ClusterView, map: &ShardMap) -> String {
     let slots = |available| -> u16 {
         let groups = view.groups.iter().filter(|group| is_available(group) == available);
         groups.map(|group| view.slots.slots_of(group.group).hash_count()).sum()
@@ -58,109 +146,145 @@ fn cluster_info(view: &ClusterView) -> String {
     format!(
         "cluster_state:{state}\r\ncluster_slots_assigned:{assigned}\r\n\
          cluster_slots_ok:{ok}\r\ncluster_slots_pfail:{unknown}\r\ncluster_slots_fail:{failed}\r\n\
-         cluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{}\r\n",
-        view.groups.iter().map(|group| group.members.len()).sum::<usize>(),
-        u8::from(assigned > 0),
-        view.epoch,
+         cluster_known_nodes:{}\r\ncluster_size:{}\r\ncluster_current_epoch:{epoch}\r\ncluster_my_epoch:{epoch}\r\n",
+        map.shards.iter().flat_map(Shard::members).count(),
+        map.shards.iter().filter(|shard| !shard.slots.is_empty()).count(),
+        epoch = map.epoch,
     )
 }
 
 fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    check_port(session)?;
+    let subcommand = args.option(1);
+    if subcommand == "KEYSLOT" && args.len() == 3 {
+        return Ok(Reply::Integer(hash_slot(args.get(2)).into()));
+    }
     let node = &session.node;
-    if session.port != Port::Cluster {
-        return Err(CommandError::new("ERR This instance has cluster support disabled"));
-    }
-    if args.option(1) != "KEYSLOT" {
-        node.check_routes().map_err(|error| from_error(&error))?;
-    }
-    let view = &node.current_view();
-    let members = shard_members(view);
-    let last_slot = i64::from(HASH_SLOT_COUNT - 1);
-    let describe = |index: usize| {
-        let member: &MemberView = members[index];
-        let address = &member.address;
-        let id = node_id(view, member.index);
-        let port = host_and_port(address).1;
-        let epoch = view.epoch;
-        let myself = if Some(member.index) == node.index() { "myself," } else { "" };
-        let (fail, link) = match member.alive {
-            Some(true) => ("", "connected"),
-            Some(false) => (",fail", "disconnected"),
-            None => (",fail?", "disconnected"),
-        };
-        let (role, primary, slots) = match index {
-            0 => ("master", "-".to_owned(), format!(" 0-{last_slot}")),
-            _ => ("slave", node_id(view, members[0].index), String::new()),
-        };
-        format!("{id} {address}@{port} {myself}{role}{fail} {primary} 0 0 {epoch} {link}{slots}")
-    };
-    Ok(match (&args.option(1).to_ascii_lowercase()[..], args.len()) {
-        ("keyslot", 3) => Reply::Integer(hash_slot(args.get(2)).into()),
-        ("myid", 2) => bulk(node_id(view, node.index().unwrap_or(u32::MAX))),
-        ("info", 2) => bulk(cluster_info(view)),
+    node.check_routes().map_err(|error| from_error(&error))?;
+    node.request_primary_probes();
+    let view = node.view();
+    let map = node.current_shards();
+    let describe = Description { cluster: &view.cluster, map: &map };
+    let has_slots = map.shards.iter().any(|shard| !shard.slots.is_empty());
+    Ok(match (&subcommand[..], args.len()) {
+        ("MYID", 2) => bulk(describe.id(node.index().unwrap_or(u32::MAX))),
+        ("MYSHARDID", 2) => bulk(describe.id(node.group().unwrap_or(u32::MAX))),
+        ("INFO", 2) => bulk(cluster_info(&node.current_view(), &map)),
         // A cluster client then asks another node.
-        ("slots" | "shards" | "nodes" | "replicas" | "slaves", _) if node.is_cut_off() => {
+        ("SLOTS" | "SHARDS" | "NODES" | "REPLICAS" | "SLAVES", _) if node.is_cut_off() || !has_slots => {
             return Err(CommandError::new("CLUSTERDOWN this node cannot serve requests; use another node")
                 .with_kind(CommandErrorKind::Unavailable));
         }
-        ("slots" | "shards", 2) if members.is_empty() => Reply::Array(Vec::new()),
-        ("slots", 2) => {
-            let mut range = vec![Reply::Integer(0), Reply::Integer(last_slot)];
-            // As in Redis, failed replicas are left out.
-            for (index, member) in members.iter().enumerate() {
-                if index == 0 || member.alive != Some(false) {
-                    let (host, port) = host_and_port(&member.address);
-                    range.push(Reply::Array(vec![
-                        bulk(host),
-                        Reply::Integer(port),
-                        bulk(node_id(view, member.index)),
-                    ]));
-                }
-            }
-            Reply::Array(vec![Reply::Array(range)])
-        }
-        ("shards", 2) => {
-            let nodes = members.iter().enumerate().map(|(index, member)| {
-                let (host, port) = host_and_port(&member.address);
-                let health = member.alive.map_or("unknown", |alive| if alive { "online" } else { "fail" });
-                fields([
-                    ("id", bulk(node_id(view, member.index))),
-                    ("port", Reply::Integer(port)),
-                    ("ip", bulk(host)),
-                    ("endpoint", bulk(host)),
-                    ("role", bulk(if index == 0 { "master" } else { "replica" })),
-                    ("replication-offset", Reply::Integer(offset(session))),
-                    ("health", bulk(health)),
-                ])
-            });
-            let slots = Reply::Array(vec![Reply::Integer(0), Reply::Integer(last_slot)]);
-            Reply::Array(vec![fields([("slots", slots), ("nodes", Reply::Array(nodes.collect()))])])
-        }
-        ("nodes", 2) => bulk((0..members.len()).map(|index| describe(index) + "\n").collect::<String>()),
-        ("replicas" | "slaves", 3) => {
-            match members.iter().position(|member| node_id(view, member.index).as_bytes() == args.get(2)) {
-                Some(0) => Reply::Array((1..members.len()).map(|index| bulk(describe(index))).collect()),
-                Some(_) => return Err(CommandError::new("ERR The specified node is not a master")),
-                None => return Err(format!("ERR Unknown node {}", excerpt(args.get(2))).into()),
-            }
-        }
+        ("SLOTS", 2) => describe.slots(),
+        ("SHARDS", 2) => describe.shards(offset(session)),
+        ("NODES", 2) => describe.nodes(),
+        ("REPLICAS" | "SLAVES", 3) => describe.replicas(args.get(2))?,
         _ => return Err(args.unknown_subcommand()),
     })
 }
 
-/// Returns the workers of the single shard that cluster clients see, starting with the primary.
-///
-/// Every node serves the whole keyspace. If one primary were reported per group, a client that combines the results
-/// of `DBSIZE`, `KEYS` or `SCAN` from all primaries would see every key several times. The primary is the first
-/// live leader of a group that owns hash slots, so nodes that hear from a master agree on it.
-fn shard_members(view: &ClusterView) -> Vec<&MemberView> {
-    let workers =
-        view.groups.iter().flat_map(|group| group.members.iter().map(move |member| (group, member)));
-    let mut workers: Vec<_> = workers.collect();
-    workers.sort_by_cached_key(|(group, member)| {
-        let is_idle = view.slots.slots_of(group.group).hash_count() == 0;
-        let is_follower = group.leader != Some(member.index);
-        (member.alive != Some(true), member.alive.is_some(), is_idle, group.group, is_follower, member.index)
-    });
-    workers.into_iter().map(|(_, member)| member).collect()
+/// Returns the host and the cluster port of a shard's member. As in Redis, an IPv6 address has no brackets.
+fn endpoint(member: &MemberView) -> (&str, i64) {
+    (host_of(&member.address), member.cluster_port.map_or(0, i64::from))
+}
+
+/// Clients avoid a node in any doubtful state, so one of which there is no news counts as up. Otherwise, they would
+/// depend on the masters.
+fn is_down(member: &MemberView) -> bool {
+    member.alive == Some(false)
+}
+
+fn bounds(span: &SlotSpan) -> [Reply; 2] {
+    [span.first, span.last].map(|slot| Reply::Integer(slot.into()))
+}
+
+/// Formats the shards for the subcommands of `CLUSTER`.
+struct Description<'a> {
+    cluster: &'a str,
+    map: &'a ShardMap,
+}
+
+impl Description<'_> {
+    /// Returns the ID of a worker or a group, which consists of 40 hexadecimal digits.
+    fn id(&self, index: u32) -> String {
+        format!("{:0<32.32}{index:08x}", self.cluster)
+    }
+
+    fn slots(&self) -> Reply {
+        let node = |member: &MemberView| {
+            let (host, port) = endpoint(member);
+            Reply::Array(vec![bulk(host), Reply::Integer(port), bulk(self.id(member.index))])
+        };
+        let mut ranges = Vec::new();
+        for shard in &self.map.shards {
+            for span in shard.slots.spans() {
+                let mut range = Vec::from(bounds(span));
+                range.push(node(&shard.primary));
+                // As in Redis, failed replicas are left out.
+                range.extend(shard.replicas.iter().filter(|replica| !is_down(replica)).map(node));
+                ranges.push((span.first, Reply::Array(range)));
+            }
+        }
+        ranges.sort_by_key(|(first, _)| *first);
+        Reply::Array(ranges.into_iter().map(|(_, range)| range).collect())
+    }
+
+    fn shards(&self, offset: i64) -> Reply {
+        let mut shards = Vec::new();
+        for shard in &self.map.shards {
+            let nodes = shard.members().map(|member| {
+                let (host, port) = endpoint(member);
+                fields([
+                    ("id", bulk(self.id(member.index))),
+                    ("port", Reply::Integer(port)),
+                    ("ip", bulk(host)),
+                    ("endpoint", bulk(host)),
+                    ("role", bulk(if member.index == shard.primary.index { "master" } else { "replica" })),
+                    ("replication-offset", Reply::Integer(offset)),
+                    ("health", bulk(if is_down(member) { "fail" } else { "online" })),
+                ])
+            });
+            let slots = shard.slots.spans().iter().flat_map(bounds).collect();
+            shards.push(fields([("slots", Reply::Array(slots)), ("nodes", Reply::Array(nodes.collect()))]));
+        }
+        Reply::Array(shards)
+    }
+
+    fn nodes(&self) -> Reply {
+        let mut text = String::new();
+        for shard in &self.map.shards {
+            text.extend(shard.members().map(|member| self.line(shard, member) + "\n"));
+        }
+        bulk(text)
+    }
+
+    fn replicas(&self, id: &[u8]) -> CommandResult {
+        let has_id = |member: &MemberView| self.id(member.index).as_bytes() == id;
+        let Some(shard) = self.map.shards.iter().find(|shard| shard.members().any(has_id)) else {
+            return Err(format!("ERR Unknown node {}", excerpt(id)).into());
+        };
+        if !has_id(&shard.primary) {
+            return Err(CommandError::new("ERR The specified node is not a master"));
+        }
+        Ok(Reply::Array(shard.replicas.iter().map(|replica| bulk(self.line(shard, replica))).collect()))
+    }
+
+    /// Returns a line of `CLUSTER NODES`. The main port takes the place of the cluster bus.
+    fn line(&self, shard: &Shard, member: &MemberView) -> String {
+        let id = self.id(member.index);
+        let (host, port) = endpoint(member);
+        let bus = host_and_port(&member.address).1;
+        let epoch = self.map.epoch;
+        let myself = if Some(member.index) == self.map.own_index { "myself," } else { "" };
+        let (fail, link) = if is_down(member) { (",fail", "disconnected") } else { ("", "connected") };
+        let start = format!("{id} {host}:{port}@{bus} {myself}");
+        if member.index != shard.primary.index {
+            return format!("{start}slave{fail} {} 0 0 {epoch} {link}", self.id(shard.primary.index));
+        }
+        let mut line = format!("{start}master{fail} - 0 0 {epoch} {link}");
+        for SlotSpan { first, last } in shard.slots.spans() {
+            line += &if first == last { format!(" {first}") } else { format!(" {first}-{last}") };
+        }
+        line
+    }
 }

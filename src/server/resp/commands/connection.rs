@@ -13,7 +13,7 @@ use crate::node::Login;
 use crate::node::tokens::is_database_token;
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
-use crate::server::resp::errors::{WRONG_PASSWORD, from_error, login_error};
+use crate::server::resp::errors::{WRONG_PASSWORD, login_error};
 use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::{DEFAULT_USER, ReplyMode, Session};
 use bytes::Bytes;
@@ -165,7 +165,7 @@ fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
 
 fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
     let database = args.database_at(1)?;
-    session.caller()?.check_database(Some(database)).map_err(|error| from_error(&error))?;
+    session.check_selectable(database)?;
     session.database = database;
     Ok(Reply::Ok)
 }
@@ -206,6 +206,11 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
             return Err(login_error(&error));
         }
     };
+    if session.port_database().is_some_and(|database| !caller.databases().contains(database)) {
+        session.closing = true;
+        let text = "NOPERM the cluster port has only database 0, which this token cannot use; connect to the main port";
+        return Err(CommandError::new(text).with_kind(CommandErrorKind::Forbidden));
+    }
 
     // The permit counts toward the share of a tenant.
     if caller.tenant() != session.tenant() {

@@ -60,20 +60,26 @@ UNPAUSE
     (
         "cluster",
         "CLUSTER <subcommand> [<arg> ...]. Subcommands are:
+COUNTKEYSINSLOT <slot>
+    Return the number of keys in <slot>. This reads all keys of the shard.
+GETKEYSINSLOT <slot> <count>
+    Return up to <count> keys in <slot>. This may read all keys of the shard.
 INFO
     Return the state of the cluster.
 KEYSLOT <key>
     Return the hash slot of <key>.
 MYID
     Return the ID of this node.
+MYSHARDID
+    Return the ID of this node's shard.
 NODES
-    Return one line per worker.
+    Return one line per node that has a cluster port.
 REPLICAS <node-id>
     Return the lines of the replicas.
 SHARDS
-    Return the workers as a single shard, because every node serves all slots.
+    Return the slots and the nodes of each group.
 SLOTS
-    Return the workers as the owners of a single slot range.",
+    Return the slot ranges, each with its master and replicas.",
     ),
     (
         "command",

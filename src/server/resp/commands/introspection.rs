@@ -122,7 +122,7 @@ fn keys_of(args: &Args<'_>) -> Result<(&'static Spec, Vec<Reply>), CommandError>
         return Ok((spec, args.blobs(3).into_iter().take(count).map(Reply::Bytes).collect()));
     }
     let names = match (spec.handler, spec.keys) {
-        (Handler::Data(parse), _) if has_flag(spec.flags, "movablekeys") => {
+        (Handler::Data(parse), _) if spec.has_movable_keys => {
             parse(args).map_err(invalid)?.keys().iter().map(|key| bulk(key.name())).collect()
         }
         (_, KeySpec { first: 0, .. }) => {

@@ -2,7 +2,7 @@
 
 use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::access::Caller;
-use crate::api::slots::{database_prefix, split_database, stored_key};
+use crate::api::slots::{database_prefix, hash_slot, split_database, stored_key};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
@@ -12,7 +12,7 @@ use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
-use crate::router::{DEFAULT_TIMEOUT, Options};
+use crate::router::{DEFAULT_TIMEOUT, Options, Scope};
 use crate::server::auth::{audited, with_restore_point};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
@@ -52,28 +52,44 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
     caller.check_all_keys(Some(session.database)).map_err(|error| from_error(&error))?;
-    let counts =
-        session.node.router.count(caller, Some(session.database), Options::new(DEFAULT_TIMEOUT)).await;
+    let counts = session
+        .node
+        .router
+        .count(caller, Some(session.database), &session.scope(), Options::new(DEFAULT_TIMEOUT))
+        .await;
     Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?.get(session.database).keys))
 }
 
-/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`. For a database's token, there is no other database.
+/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`. A database's token and the cluster port have only one.
 async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
     let caller = session.caller()?;
-    let database = database.or(caller.own_database());
+    let database = database.or(caller.own_database()).or(session.port_database());
     caller.check_all_keys(database).map_err(|error| from_error(&error))?;
     if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
         return Err(SYNTAX);
     }
     let what = database.map_or("FLUSHALL".to_owned(), |database| format!("FLUSHDB of database {database}"));
     let what = with_restore_point(&session.node, caller, database, what).await;
-    let flush = session.node.router.flush(caller, database, Options::new(DEFAULT_TIMEOUT));
+    let scope = session.scope();
+    let flush = session.node.router.flush(caller, database, &scope, Options::new(DEFAULT_TIMEOUT));
     let flushed = audited(&session.node, &session.connection, what, flush).await;
     flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))
 }
 
 async fn keys(session: &Session, args: &Args<'_>) -> CommandResult {
-    KeyLister::new(session)?.all_matching(args.get(1)).await.map_err(|error| from_error(&error))
+    KeyLister::new(session)?.all_matching(args.get(1), usize::MAX).await.map_err(|error| from_error(&error))
+}
+
+/// Returns up to `limit` keys of `slot`. Keys are not stored by slot, so this is as slow as `KEYS`.
+pub(super) async fn keys_in_slot(session: &Session, slot: u16, limit: usize) -> CommandResult {
+    let lister = KeyLister { slot: Some(slot), ..KeyLister::new(session)? };
+    lister.all_matching(b"*", limit).await.map_err(|error| from_error(&error))
+}
+
+/// Counts the keys of `slot`, as slowly as [`keys_in_slot`] lists them.
+pub(super) async fn count_in_slot(session: &Session, slot: u16) -> CommandResult {
+    let lister = KeyLister { slot: Some(slot), ..KeyLister::new(session)? };
+    lister.count().await.map_err(|error| from_error(&error))
 }
 
 async fn random_key(session: &Session) -> CommandResult {
@@ -113,6 +129,9 @@ struct KeyLister<'a> {
     database_prefix: Vec<u8>,
     /// If set, only keys whose type has this name are listed.
     value_type: Option<&'a [u8]>,
+    /// If set, only keys in this hash slot are listed.
+    slot: Option<u16>,
+    scope: Scope,
     started: Instant,
 }
 
@@ -126,11 +145,27 @@ impl<'a> KeyLister<'a> {
             database: session.database,
             database_prefix,
             value_type: None,
+            slot: None,
+            scope: session.scope(),
             started: Instant::now(),
         })
     }
 
-    async fn all_matching(&self, pattern: &[u8]) -> Result<Reply> {
+    async fn count(&self) -> Result<Reply> {
+        let mut after = None;
+        let mut count = 0;
+        loop {
+            let page = self.page(b"", after, MAX_PAGE_KEYS).await?;
+            count += page.keys.len() as i64;
+            after = page.after;
+            if after.is_none() {
+                return Ok(Reply::Integer(count));
+            }
+            self.check_may_continue()?;
+        }
+    }
+
+    async fn all_matching(&self, pattern: &[u8], limit: usize) -> Result<Reply> {
         let mut memory = pools::REPLIES.empty(self.caller.tenant());
         let max_bytes = self.node.router.max_reply_bytes(self.caller);
         let mut after = None;
@@ -145,7 +180,8 @@ impl<'a> KeyLister<'a> {
             }
             found.extend(page.keys.into_iter().map(bulk));
             after = page.after;
-            if after.is_none() {
+            if after.is_none() || found.len() >= limit {
+                found.truncate(limit);
                 return Ok(Reply::Array(found));
             }
             memory.resize(bytes)?;
@@ -219,12 +255,16 @@ impl<'a> KeyLister<'a> {
         let prefix = self.caller.narrow_in(self.database, prefix)?.into();
         let after = after.as_deref().map(position);
         let query = ListQuery { prefix, after, limit, values: false };
-        let (page, _) = self.node.router.list(self.caller, query, Options::new(DEFAULT_TIMEOUT)).await?;
+        let (page, _) =
+            self.node.router.list(self.caller, query, &self.scope, Options::new(DEFAULT_TIMEOUT)).await?;
         let name = |key: &[u8]| split_database(key).1.to_vec();
         let has_type =
             |actual: &str| self.value_type.is_none_or(|name| name.eq_ignore_ascii_case(actual.as_bytes()));
         let listed = page.keys.iter().filter(|listed| has_type(listed.key_type.as_str()));
-        let keys = listed.map(|listed| name(&listed.key.0)).collect();
+        let mut keys: Vec<_> = listed.map(|listed| name(&listed.key.0)).collect();
+        if let Some(slot) = self.slot {
+            keys.retain(|key| hash_slot(key) == slot);
+        }
         Ok(NamePage { keys, after: page.after.map(|after| name(&after.0)) })
     }
 }

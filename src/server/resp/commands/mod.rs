@@ -16,6 +16,7 @@ mod topology;
 mod tracking;
 mod wait;
 
+pub(super) use cluster::{CROSS_SLOT, moved, slot_of};
 pub(super) use persistence::NO_REPLICAS;
 pub(super) use script::{fetch_script, lacks_script, parse_function};
 pub(super) use wait::await_replicas;
@@ -45,6 +46,8 @@ pub(super) struct Spec {
     /// The flags that `COMMAND INFO` reports, separated by spaces.
     flags: &'static str,
     keys: KeySpec,
+    /// Whether only the parser finds all keys.
+    has_movable_keys: bool,
     /// The role that the client's token needs.
     pub role: Role,
     /// Whether the command is accepted before authentication. Such commands are not queued by `MULTI`.
@@ -139,6 +142,7 @@ const fn row(name: &'static str, arity: i64, flags: &'static str, keys: KeySpec,
         arity,
         flags,
         keys,
+        has_movable_keys: has_flag(flags, "movablekeys"),
         role,
         allows_anonymous: has_flag(flags, "no_auth"),
         has_subcommands: help::server_text(name.as_bytes()).is_some(),
@@ -244,6 +248,7 @@ pub(super) fn for_subcommand(spec: &'static Spec, arguments: &[Bytes]) -> &'stat
         return &help::HELP;
     }
     match (spec.name, arguments) {
+        ("cluster", [_, subcommand, ..]) if cluster::reads_keys(subcommand) => &cluster::KEYS_IN_SLOT,
         ("memory", [_, _]) => &server::MEMORY,
         ("client", [_, subcommand, ..]) => connection::client_row(subcommand).unwrap_or(spec),
         ("function", [_, subcommand, ..]) => script::function_row(subcommand).unwrap_or(spec),

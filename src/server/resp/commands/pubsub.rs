@@ -7,6 +7,7 @@ use crate::kv::Reply;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::spec::NO_KEYS;
 use crate::push::Topic;
+use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
 
@@ -37,6 +38,7 @@ const fn subscription(name: &'static str, topic: Topic, subscribes: bool) -> Spe
 }
 
 /// `PUBSUB CHANNELS [PATTERN] | NUMSUB [CHANNEL ...] | NUMPAT` and their sharded forms, for the whole cluster.
+/// Cluster clients add up the counts of all nodes, so they get those of this one.
 async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let push = &session.node.push;
@@ -50,6 +52,9 @@ async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
             let channels = push.list_topics(caller, topic, filter, timeout).await;
             channels.map(|channels| Reply::Array(channels.into_iter().map(Reply::Bytes).collect()))
         }
+        ("NUMPAT", 2) if session.port == Port::Cluster => {
+            push.count_local_patterns(caller, timeout).await.map(|count| Reply::Integer(count as i64))
+        }
         ("NUMPAT", 2) => {
             let patterns = push.list_topics(caller, Topic::Pattern, None, timeout).await;
             patterns.map(|patterns| Reply::Integer(patterns.len() as i64))
@@ -57,7 +62,12 @@ async fn pubsub(session: &Session, args: &Args<'_>) -> CommandResult {
         ("NUMPAT", _) => return Err(wrong_arity("pubsub|numpat")),
         ("NUMSUB" | "SHARDNUMSUB", _) => {
             let channels: Vec<Blob> = args.rest(2).iter().cloned().map(Blob).collect();
-            push.count_subscribers(caller, topic, channels.clone(), timeout).await.map(|counts| {
+            let counts = if session.port == Port::Cluster {
+                push.count_local_subscribers(caller, topic, &channels)
+            } else {
+                push.count_subscribers(caller, topic, channels.clone(), timeout).await
+            };
+            counts.map(|counts| {
                 let pair = |(channel, count)| [Reply::Bytes(channel), Reply::Integer(count as i64)];
                 Reply::Array(channels.into_iter().zip(counts).flat_map(pair).collect())
             })

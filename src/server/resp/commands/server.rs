@@ -260,8 +260,9 @@ async fn fetch_counts(session: &Session) -> InfoCounts {
     let Some(caller) = session.caller.as_ref().filter(|caller| !caller.is_restricted()) else {
         return InfoCounts::default();
     };
-    let count = |database| session.node.router.count(caller, database, Options::new(INFO_TIMEOUT));
-    let (all, selected) = tokio::join!(count(None), count(Some(session.database)));
+    let scope = session.scope();
+    let count = |database| session.node.router.count(caller, database, &scope, Options::new(INFO_TIMEOUT));
+    let (all, selected) = tokio::join!(count(session.port_database()), count(Some(session.database)));
     InfoCounts { all: all.ok(), selected: selected.ok() }
 }
 

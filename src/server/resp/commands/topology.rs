@@ -73,8 +73,12 @@ impl Standing {
         let mut master = None;
         let mut replicas = Vec::new();
         if let Some(group) = node.group().and_then(|group| view.group(group)) {
+            let leader = match session.port {
+                Port::Cluster => node.current_shards().own_shard().map(|shard| shard.primary.index),
+                Port::Main | Port::SentinelData => group.leader,
+            };
             for member in group.members.iter().filter(|member| Some(member.index) != node.index()) {
-                if Some(member.index) == group.leader {
+                if Some(member.index) == leader {
                     master = Some(session.port.master_address(member));
                 } else if member.voter && member.alive != Some(false) {
                     replicas.extend(session.port.address_of(member));

@@ -4,11 +4,13 @@ mod blocking;
 mod handshake;
 mod pipeline;
 mod pubsub;
+mod redirect;
 mod sync;
 mod tracking;
 
 use self::pipeline::{PendingReply, Pipeline};
 use self::pubsub::next_delivery;
+use self::redirect::Burst;
 use self::tracking::{ActiveTracking, next_invalidation};
 use super::Port;
 use super::clients::{ListedClient, id_of_connection};
@@ -84,6 +86,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket, port: 
         subscriber: None,
         tracking: None,
         affinity: None,
+        burst: None,
     };
 
     // Serve the client on this thread, and on another one while it sends a large request.
@@ -136,6 +139,8 @@ struct Client {
     tracking: Option<Box<ActiveTracking>>,
     /// Held for as long as the connection is open.
     affinity: Option<Box<Affinity>>,
+    /// Set on the cluster port while requests on keys keep arriving.
+    burst: Option<Burst>,
 }
 
 /// A request that cannot join the current pipeline.
@@ -395,7 +400,11 @@ impl Client {
                 }
                 // More input may arrive while waiting for the client to read the replies.
                 Ok(false) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
-                Ok(false) => break,
+                Ok(false) => {
+                    if self.burst.is_none() || !self.continue_burst() {
+                        break;
+                    }
+                }
                 Err(error) => {
                     self.execute_pipeline(true).await?;
                     self.fail(&error);
@@ -424,6 +433,14 @@ impl Client {
     ) -> Option<Request> {
         let lacks_script =
             |session: &Session| may_fetch && commands::lacks_script(spec, &session.args(arguments));
+
+        if self.session.port == Port::Cluster
+            && let Err(error) = self.check_slot(spec, arguments)
+        {
+            self.transport.pending_request_bytes += size;
+            self.pipeline.push(PendingReply::Ready(Reply::Error(error)));
+            return None;
+        }
 
         // Inside `MULTI`, the command only joins the queue.
         if self.transaction.queues(spec) {

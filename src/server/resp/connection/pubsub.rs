@@ -2,11 +2,13 @@
 
 use super::Client;
 use crate::encoding::codec::Blob;
-use crate::kv::{CommandError, Reply};
+use crate::kv::{CommandError, Message, Notification, Reply};
 use crate::push::{Delivery, Subscriber};
+use crate::server::resp::Port;
 use crate::server::resp::commands::{Behavior, Handler, Spec, SubscriptionChange};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::parser::Arguments;
+use crate::server::resp::session::Session;
 use std::io;
 
 /// A connection yields to others after this many messages or subscriptions.
@@ -20,6 +22,14 @@ pub(super) async fn next_delivery(subscriber: Option<&Subscriber>) {
         Some(subscriber) => subscriber.mailbox().ready().await,
         None => std::future::pending().await,
     }
+}
+
+/// Returns whether `message` is a notification that the client must not get. A cluster client subscribes on every shard.
+fn is_outside_shard(session: &Session, message: &Message) -> bool {
+    let (Port::Cluster, Some(group)) = (session.port, message.group) else { return false };
+    let is_covered = session.node.group() == Some(group)
+        || session.node.shards().own_shard().is_some_and(|shard| shard.groups.contains(&group));
+    !is_covered || Notification::database_of_channel(&message.channel) != Some(0)
 }
 
 impl Client {
@@ -145,6 +155,9 @@ impl Client {
                 (None, false) => "message",
             };
             let write = async {
+                if is_outside_shard(session, &message) {
+                    return Ok(());
+                }
                 if subscriber.is_monitor() {
                     let line = Reply::Status(String::from_utf8_lossy(&message.payload).into_owned().into());
                     return transport.write_reply(line, session.resp3, None).await;
