@@ -297,7 +297,7 @@ impl Hub {
         Topic::ALL.map(|topic| visible.clone().map(|(_, topics)| topics[topic as usize].len()).sum())
     }
 
-    /// Implements [`Push::count_local_subscribers`].
+    /// Implements [`Push::count_subscribed_clients`].
     pub(super) fn count_clients(&self, viewer: &Caller) -> usize {
         let count = |mailboxes: &BTreeMap<SubscriberId, Arc<Mailbox>>| {
             if viewer.has_all_keys() {

@@ -271,7 +271,7 @@ impl Push {
     }
 
     /// Returns how many clients of this node have subscriptions. A viewer that is limited to some keys gets its tenant's.
-    pub fn count_local_subscribers(&self, viewer: &Caller) -> usize {
+    pub fn count_subscribed_clients(&self, viewer: &Caller) -> usize {
         self.pubsub.hub.count_clients(viewer)
     }
 

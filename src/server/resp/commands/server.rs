@@ -291,14 +291,14 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             session.connection.connections_of(session.tenant()),
             session.connection.client_permits(),
             blocked::count_of(session.tenant()),
-            node.push.count_local_subscribers(caller)
+            node.push.count_subscribed_clients(caller)
         ),
         "Clients" => format!(
             "connected_clients:{} maxclients:{} blocked_clients:{} pubsub_clients:{}",
             load(&node.metrics.redis_connections),
             session.connection.client_permits(),
             blocked::count() as u64 + load(&pause::WAITING),
-            node.push.count_local_subscribers(caller)
+            node.push.count_subscribed_clients(caller)
         ),
         "Memory" => {
             // Tools compare `used_memory` with `maxmemory`, so both must describe the same thing.
