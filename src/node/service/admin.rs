@@ -41,7 +41,7 @@ const SETTINGS_TIMEOUT: Duration = Duration::from_millis(1200);
 const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// [`Admin`] for the contents of a backup, which can be large, and must not delay heartbeats.
-struct BulkAdmin;
+pub(super) struct BulkAdmin;
 
 impl Endpoint for BulkAdmin {
     const METHOD: Method = Method::Admin;

@@ -254,7 +254,13 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
             &verify::serve_digest(node.worker()?, request.decode::<Digest>()?, deadline).await?,
         ),
         Method::Admin => {
-            RpcReply::new::<Admin>(&admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?)
+            let response = admin::serve_relayed(node, request.decode::<Admin>()?.0, deadline).await?;
+            // The endpoint determines how large the reply may be.
+            if peer.channel == Channel::Bulk {
+                RpcReply::new::<admin::BulkAdmin>(&response)
+            } else {
+                RpcReply::new::<Admin>(&response)
+            }
         }
         Method::Register => {
             let request = request.decode::<Register>()?.0;

@@ -91,6 +91,21 @@ fn redis_cli_downloads_the_databases_of_its_token() {
 }
 
 #[test]
+fn a_large_element_is_downloaded_through_another_node() {
+    let _turn = catstore_harness::heavy_test();
+    let cluster = Cluster::start_with(&["--command-timeout", "30s"]);
+    // This exceeds a reply on the control channel.
+    let value = "v".repeat(33 << 20);
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    assert_eq!(redis.call(&["HSET", "hash", "field", &value]), Value::Integer(1));
+    let file = cluster.env.path("dump.rdb");
+    let mut command = cluster.env.command("redis-cli");
+    command.args(["-p", &cluster.gateway().port.to_string(), "--rdb"]).arg(&file);
+    run_command(command, b"").assert_exit(0);
+    assert!(file.metadata().unwrap().len() > value.len() as u64);
+}
+
+#[test]
 fn downloads_are_limited_and_a_failed_one_has_no_end_mark() {
     let cluster = Cluster::start();
     let port = cluster.server.port;
