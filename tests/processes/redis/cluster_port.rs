@@ -188,7 +188,7 @@ fn pipelined_writes_keep_their_count_and_order_through_an_election_and_a_migrati
         leader.kill();
         await_owners("all nodes redirect to the new leader", &|low, high| low == high && low != doomed);
         assert!(!primaries(entry).contains(&doomed));
-        env.run_at(&servers[0], &["rebalance"]).assert_exit(0);
+        env.run_at(&servers[0], &["rebalance", "--accept-fewer-copies"]).assert_exit(0);
         await_owners("all nodes redirect to the new group", &|low, high| (low == entry) != (high == entry));
         drop(stop);
         writer.join().unwrap()
