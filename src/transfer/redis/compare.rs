@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 /// Neither side accepts writes during the comparison. It ends once it has reached both the number of keys and the time in
 /// any of these pairs.
 const LIMITS: [(usize, Duration); 3] =
-    [(MAX_KEYS, Duration::ZERO), (100, Duration::from_secs(1)), (1, Duration::from_secs(5))];
+    [(MAX_KEYS, Duration::ZERO), (100, Duration::from_secs(1)), (0, Duration::from_secs(5))];
 const MAX_KEYS: usize = 1000;
 /// How much of a value is compared.
 const MAX_ITEMS: usize = 1000;
@@ -40,6 +40,8 @@ enum Verdict {
     Same,
     /// The value is large or about to expire, and what was compared is the same.
     PartlySame,
+    /// Even one element would take too long to read.
+    Skipped,
     /// Names what differs.
     Differs(&'static str),
 }
@@ -89,8 +91,10 @@ pub fn compare(
 
     let mut compared = 0;
     let mut partly = 0;
-    for (database, name) in comparison.sample(&imported)? {
-        if LIMITS.iter().any(|(keys, time)| compared >= *keys && comparison.started.elapsed() >= *time) {
+    let sample = comparison.sample(&imported)?;
+    let sampled_at = Instant::now();
+    for (database, name) in sample {
+        if LIMITS.iter().any(|(keys, time)| compared >= *keys && sampled_at.elapsed() >= *time) {
             break;
         }
         proceed(false)?;
@@ -103,6 +107,7 @@ pub fn compare(
         match verdict {
             Verdict::Same => {}
             Verdict::PartlySame => partly += 1,
+            Verdict::Skipped => continue,
             Verdict::Differs(what) => {
                 let key = format!("\"{}\" in database {}", excerpt(&name), database.number);
                 return Err(Error::new(ErrorCode::Conflict, format!("the copy of {key} differs in its {what}")).hint(
@@ -166,9 +171,13 @@ impl Comparison {
         self.select(database)?;
         let source_type: String = self.ask_one("TYPE", name)?;
         let source_ttl = ttl_of(self.ask_one("PTTL", name)?, 0);
+        if let Some(key_type) = KeyType::from_name(&source_type)
+            && self.has_huge_elements(name, key_type)?
+        {
+            return Ok(Verdict::Skipped);
+        }
         let stat = match database.copy.stat(name) {
-            // Its first element is too large to be read.
-            Err(error) if error.code() == ErrorCode::RequestTooLarge => return Ok(Verdict::PartlySame),
+            Err(error) if error.code() == ErrorCode::RequestTooLarge => return Ok(Verdict::Skipped),
             stat => stat?,
         };
         let copy_type = stat.as_ref().map_or("none", |stat| stat.key_type.as_str());
@@ -214,7 +223,7 @@ impl Comparison {
             Ok(Verdict::Differs("value"))
         } else if copy.len() < MAX_BYTES {
             Ok(Verdict::Same)
-        } else if self.ask_one::<u64>("STRLEN", name)? == size {
+        } else if self.length(name, KeyType::String)? == size {
             Ok(Verdict::PartlySame)
         } else {
             Ok(Verdict::Differs("length"))
@@ -234,12 +243,7 @@ impl Comparison {
             KeyType::Hash if database.has_field_ttls => {
                 !(is_complete && self.has_other_fields(name, &items)?)
             }
-            KeyType::Hash => self.ask_one::<u64>("HLEN", name)? == length,
-            KeyType::List => self.ask_one::<u64>("LLEN", name)? == length,
-            KeyType::Set => self.ask_one::<u64>("SCARD", name)? == length,
-            KeyType::SortedSet => self.ask_one::<u64>("ZCARD", name)? == length,
-            KeyType::Stream => self.ask_one::<u64>("XLEN", name)? == length,
-            KeyType::String => false,
+            _ => self.length(name, key_type)? == length,
         };
         if !has_same_length {
             Ok(Verdict::Differs("length"))
@@ -317,6 +321,29 @@ impl Comparison {
         let times = self.ask("HPEXPIRETIME", name, &arguments)?;
         let ttl = |time| ttl_of(parse::<i64>(time).unwrap_or(0).min(MAX_EXPIRY_MS), self.started_at_ms);
         Ok(times.into_iter().map(ttl).collect())
+    }
+
+    /// Returns the number of bytes of a string at the source, or of elements of a collection.
+    fn length(&mut self, name: &[u8], key_type: KeyType) -> Result<u64> {
+        let command = match key_type {
+            KeyType::String => "STRLEN",
+            KeyType::Hash => "HLEN",
+            KeyType::List => "LLEN",
+            KeyType::Set => "SCARD",
+            KeyType::SortedSet => "ZCARD",
+            KeyType::Stream => "XLEN",
+        };
+        self.ask_one(command, name)
+    }
+
+    /// Returns whether the source estimates the average element at more than [`MAX_BYTES`]. An element cannot be read in part.
+    fn has_huge_elements(&mut self, name: &[u8], key_type: KeyType) -> Result<bool> {
+        if key_type == KeyType::String {
+            return Ok(false);
+        }
+        let usage = self.session.call(&["MEMORY".as_bytes(), "USAGE".as_bytes(), name])?;
+        let bytes = usage.unwrap_or_default().parse::<u64>().unwrap_or(0);
+        Ok(bytes / self.length(name, key_type)?.max(1) > MAX_BYTES as u64)
     }
 
     fn tolerance_ms(&self) -> u64 {
