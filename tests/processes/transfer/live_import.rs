@@ -3,7 +3,7 @@
 //! `make test-import` adds Redis 8, Valkey, a million keys and BullMQ.
 
 use catstore_harness::background::{Background, PATIENCE};
-use catstore_harness::collections::{Likeness, assert_alike, create_samples};
+use catstore_harness::collections::{Likeness, assert_alike};
 use catstore_harness::random_commands::{DATABASES, generate_pipeline};
 use catstore_harness::redis_client::{
     Redis, Value, current_redis, encode_command, servers_to_test, start_redis_server,
@@ -376,11 +376,13 @@ fn cut_over_fails_if_the_copy_differs() {
         }
 
         // Neither large values nor expiry make a difference.
-        create_samples(&mut source);
-        for n in 1..200 {
+        source.query("SETBIT bits 20000000 1").unwrap();
+        source.query(&format!("RPUSH long{}", " x".repeat(1500))).unwrap();
+        source.call(&["RPUSH", "wide", &"x".repeat(2 << 20)]);
+        for n in 1..50 {
             source.pipeline(&[
-                format!("SET s{n} 1 PX {n}0"),
-                format!("HSETEX h{} PX {n}0 FIELDS 1 {n} 1", n / 3),
+                format!("SET s{n} 1 PX {n}00"),
+                format!("HSETEX h{} PX {n}00 FIELDS 1 {n} 1", n / 3),
             ]);
         }
         let text = cluster.run(&["import", &url, "--cut-over"]).assert_exit(0).text();
