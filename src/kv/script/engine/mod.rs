@@ -195,6 +195,10 @@ impl Engine {
         };
         let bytecode = compiled.map_err(|error| match error {
             CompileError::Rejected(rejection) => rejection.into_error(context).into(),
+            // The compiler gets only the time that the transaction has left.
+            CompileError::Unfinished(_) if self.context.meter.remaining_us() == 0 => {
+                exceeded(Stopped::Time, txn)
+            }
             CompileError::Unfinished(reason) => Failure::Abort(reason.into()),
         })?;
         if bytecode.len() as u64 > txn.budget.limits().script_bytes / BYTECODE_FRACTION {
