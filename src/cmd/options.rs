@@ -162,6 +162,11 @@ impl ClientArgs {
         connect(&self.master, &self.token)
     }
 
+    /// Like [`ClientArgs::connect`], with a client that gives up on a request after `timeout`.
+    pub fn connect_with_timeout(&self, timeout: Duration) -> Result<Client> {
+        builder(&self.master, &self.token)?.timeout(timeout).connect()
+    }
+
     /// Returns a client for the keys of `database`.
     pub fn connect_to(&self, database: &DatabaseArgs) -> Result<Client> {
         let client = self.connect()?;

@@ -166,7 +166,8 @@ impl Args {
                 compares: !self.no_compare,
                 report: |line| output::eprint_line(line),
             };
-            let result = self.client.connect().and_then(|client| cut_over(&client, &source, options));
+            let client = self.client.connect_with_timeout(cut_over::REQUEST_TIMEOUT);
+            let result = client.and_then(|client| cut_over(&client, &source, options));
             let cut_over::Completed { pause, compared, way_back } =
                 result.map_err(|error| add_state_of_source(error, &source))?;
             let old = way_back.map_or_else(

@@ -34,6 +34,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_LAG_TO_BEGIN: Duration = Duration::from_millis(500);
 /// How long the import may take to catch up once the source rejects writes.
 const FINAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for requests to the cluster. If it stops responding, the source rejects writes for twice as long.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long writers that are said to have stopped must be silent.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -88,6 +90,12 @@ pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<Co
     }
     let drained = cut_over.drain(source, options);
     let give_up = |error: Error| match abandon(client, source, &cut_over.locks) {
+        // The client takes every request on a lock for a write, but this one has only read it.
+        Ok(()) if error.code() == ErrorCode::UnknownOutcome => Error::new(
+            ErrorCode::Unreachable,
+            "the cut-over was abandoned, and the source is as it was: catstore did not respond",
+        )
+        .hint("check `catstore status`, and run the cut-over again"),
         Ok(()) => error.context("the cut-over was abandoned, and the source is as it was"),
         Err(other) if other.code() == ErrorCode::Locked => other.context("this cut-over has stopped"),
         Err(_) => {
