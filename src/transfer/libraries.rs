@@ -26,6 +26,14 @@ pub fn owner_for(client: &Client, database: Option<u8>) -> Result<LibraryOwner> 
     Ok(if has_tokens { LibraryOwner::Database(database) } else { LibraryOwner::Cluster })
 }
 
+/// Names the clients that can call the libraries of `owner`.
+pub(super) fn describe_callers(owner: LibraryOwner) -> String {
+    match owner {
+        LibraryOwner::Cluster => "clients without a database's token".to_owned(),
+        LibraryOwner::Database(database) => format!("the tokens of database {database}"),
+    }
+}
+
 /// Applies `edit` to the libraries of `owner`. This is safe to repeat. Returns the reason if the cluster rejects it. See
 /// [`Update::import`].
 ///

@@ -66,8 +66,18 @@ impl Selection<'_> {
     /// Applies a change of the source's libraries to those that its applications will call. Returns the reason if the cluster
     /// rejects it.
     pub(super) fn edit_libraries(&self, client: &Client, edit: Edit) -> Result<Option<String>> {
-        let owner = libraries::owner_for(client, self.into.or(self.database))?;
-        libraries::apply(client, owner, edit, self.import)
+        libraries::apply(client, self.library_owner(client)?, edit, self.import)
+    }
+
+    fn library_owner(&self, client: &Client) -> Result<LibraryOwner> {
+        libraries::owner_for(client, self.into.or(self.database))
+    }
+
+    /// Returns whether a snapshot may replace the libraries of `owner`. An import under a lock starts from nothing, as it does
+    /// for keys. One of a single database must not change the code of other applications.
+    fn replaces_libraries(&self, owner: LibraryOwner) -> bool {
+        let is_chosen = self.into.map(LibraryOwner::Database) == Some(owner);
+        self.import.is_none() && (self.database.is_none() || is_chosen)
     }
 
     /// Returns the database that the keys of `database` are stored in, if they are imported.
@@ -148,7 +158,7 @@ pub fn import(
                 problems.push("cannot import a library of functions: it is too long".to_owned())
             }
             Some(Record::Library(Some(source))) => {
-                problems.extend(copy_library(source, &selection, loader.as_deref())?);
+                problems.extend(copy_library(source, &selection, loader.as_deref(), report)?);
             }
             // Redis 8 comes with modules that write this even if they are not used.
             Some(Record::ModuleData(_)) => {}
@@ -208,14 +218,19 @@ fn copy_library(
     source: Vec<u8>,
     selection: &Selection<'_>,
     loader: Option<&Loader<'_>>,
+    report: fn(&str),
 ) -> Result<Option<String>> {
     let header = text::excerpt(source.split(|byte| *byte == b'\n').next().unwrap_or_default());
     let reason = match (library_name(&source), loader) {
         (Err(error), _) => Some(text::sanitize(&error.text())),
-        (Ok(_), Some(loader)) => {
-            // A snapshot alone replaces what exists. An import under a lock starts from nothing, as it does for keys.
-            let edit = Edit::Load { source: source.into(), replace: selection.import.is_none() };
-            selection.edit_libraries(loader.client, edit)?
+        (Ok(name), Some(loader)) => {
+            let owner = selection.library_owner(loader.client)?;
+            let edit = Edit::Load { source: source.into(), replace: selection.replaces_libraries(owner) };
+            let reason = libraries::apply(loader.client, owner, edit, selection.import)?;
+            if reason.is_none() {
+                report(&format!("loaded the library {name:.128} for {}", libraries::describe_callers(owner)));
+            }
+            reason
         }
         (Ok(_), None) => None,
     };

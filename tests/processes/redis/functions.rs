@@ -219,6 +219,11 @@ fn libraries_move_to_and_from_redis() {
     cluster.run(&["import", &file, "--db", "0", "--into-db", "shop"]).assert_exit(0);
     assert_eq!([ask(&mut shop, "FCALL f 0"), ask(&mut ours, "FCALL f 0")], ["shop", NOT_FOUND]);
 
+    // A database without tokens shares its libraries with other applications.
+    load(&mut ours, "f", "return 'other'");
+    cluster.run(&["import", &file, "--db", "0", "--into-db", "7"]).assert_exit(4);
+    assert_eq!(ours.pipeline(&["FCALL f 0", "FUNCTION DELETE f"])[0].text(), "other");
+
     let options = ["--dir", &dir, "--repl-diskless-sync-delay", "0"];
     let (_server, port) = start_redis_server(&cluster.env, "redis-server", &options);
     let mut theirs = Redis::connect(port).unwrap();
