@@ -297,6 +297,7 @@ impl Update {
         let mut catalog = old.clone();
         let reply = self.apply(&mut catalog, txn)?;
         if catalog != old {
+            self.check_unlocked(&old, &catalog, txn)?;
             catalog.check_names()?;
             // The time makes this version win over those that a forced promotion of this group has lost.
             catalog.version = txn.wall_clock().max(old.version + 1);
@@ -326,6 +327,18 @@ impl Update {
             return Err(Error::new(ErrorCode::Locked, detail).outcome(ErrorOutcome::NothingWritten));
         }
         Ok(())
+    }
+
+    /// While an import holds a lock, only its source may change the libraries that it has loaded.
+    fn check_unlocked(&self, old: &Catalog, new: &Catalog, txn: &Txn<'_>) -> Result<(), Error> {
+        let mut imported = old.libraries.iter().filter(|(_, library)| library.import.is_some());
+        if self.import.is_some() || imported.all(|(name, library)| new.libraries.get(name) == Some(library)) {
+            return Ok(());
+        }
+        match txn.control().lock_of(self.owner.database().unwrap_or(0)) {
+            Some(lock) => Err(lock.error()),
+            None => Ok(()),
+        }
     }
 
     fn apply(&self, catalog: &mut Catalog, txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -241,6 +241,7 @@ fn libraries_move_to_and_from_redis() {
     expect("shop");
     load(&mut theirs, "f", "return 'replaced'");
     expect("replaced");
+    connect(&cluster.server).query("FUNCTION FLUSH").unwrap().assert_error("locked");
     assert_eq!(ask(&mut theirs, "FUNCTION FLUSH"), "OK");
     expect(NOT_FOUND);
     let Value::Bulk(dump) = shop.query("FUNCTION DUMP").unwrap() else { panic!() };
