@@ -312,6 +312,10 @@ pub struct RdbFile<S> {
     has_one_database: bool,
     /// Whose libraries are written. Redis has only one set.
     owner: LibraryOwner,
+    has_libraries: bool,
+    /// The other owners that have libraries.
+    omitted: Vec<LibraryOwner>,
+    warn: fn(&str),
     /// `None` until the header has been written.
     writer: Option<FileWriter>,
     encoder: Encoder<S>,
@@ -321,11 +325,20 @@ pub struct RdbFile<S> {
 impl<S: Spool> RdbFile<S> {
     /// Creates the format of a file with `databases`. A single one gets the number 0, because a default Redis refuses
     /// numbers from 16 up. `spool` holds one stream at a time.
-    pub fn new(dialect: Dialect, databases: Databases, owner: LibraryOwner, spool: S) -> RdbFile<S> {
+    pub fn new(
+        dialect: Dialect,
+        databases: Databases,
+        owner: LibraryOwner,
+        spool: S,
+        warn: fn(&str),
+    ) -> RdbFile<S> {
         RdbFile {
             dialect,
             has_one_database: databases.iter().count() == 1,
             owner,
+            has_libraries: false,
+            omitted: Vec::new(),
+            warn,
             writer: None,
             encoder: Encoder::new(spool),
             is_within_value: false,
@@ -380,11 +393,12 @@ impl<S: Spool> Format for RdbFile<S> {
         catalog: &Catalog,
     ) -> io::Result<()> {
         if owner != self.owner {
-            if !self.has_one_database {
-                log::warn!("the export lacks the libraries of {owner}; use `catstore export --db` for those");
+            if !catalog.libraries.is_empty() && !self.omitted.contains(&owner) {
+                self.omitted.push(owner);
             }
             return Ok(());
         }
+        self.has_libraries = !catalog.libraries.is_empty();
         let writer = match &mut self.writer {
             Some(writer) => writer,
             absent => absent.insert(FileWriter::new(out, self.dialect)?),
@@ -393,6 +407,16 @@ impl<S: Spool> Format for RdbFile<S> {
     }
 
     fn finish(self, out: &mut dyn Write) -> io::Result<()> {
+        for &owner in &self.omitted {
+            // A database with libraries of its own does not need those of the cluster.
+            if owner == LibraryOwner::Cluster && self.has_libraries {
+                continue;
+            }
+            (self.warn)(&format!(
+                "the export lacks the libraries of functions for {}, which can download them with `redis-cli --functions-rdb FILE`",
+                libraries::describe_callers(owner)
+            ));
+        }
         self.writer.map_or_else(|| FileWriter::new(out, self.dialect), Ok)?.finish(out)
     }
 }

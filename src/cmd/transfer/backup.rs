@@ -119,7 +119,9 @@ impl ExportArgs {
         let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
         let databases = database.map_or(Databases::ALL, Databases::only);
         let owner = owner_for(&self.client.connect_patiently()?, database)?;
-        let format = RdbFile::new(dialect, databases, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES));
+        let warn = |line: &str| output::eprint_line(format!("warning: {line}"));
+        let format =
+            RdbFile::new(dialect, databases, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES), warn);
         Keys { client: &self.client, prefix: &[], database, compresses: false }.save(format, Some(&self.file))
     }
 }

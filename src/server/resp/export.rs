@@ -73,7 +73,9 @@ fn write_file(
     let databases = caller.databases();
     let slots =
         SlotSet::from_spans(databases.iter().flat_map(|database| database_slots(database).spans().to_vec()));
-    let format = RdbFile::new(Dialect::Redis, databases, LibraryOwner::of(caller), DataSpool::new(node));
+    let warn = |line: &str| log::info!("{line}");
+    let format =
+        RdbFile::new(Dialect::Redis, databases, LibraryOwner::of(caller), DataSpool::new(node), warn);
     let mut out = BufWriter::with_capacity(PIECE_BYTES, PieceWriter(sender));
     let written = backup::stream(&leaders, &slots, !only_functions, format, &mut out);
     // Dropping it would flush it, and an error can be reported only before the first piece.
