@@ -61,6 +61,7 @@ impl RestoreOptions<'_> {
     ) -> Result<()> {
         let has_database = self.database.is_none() || self.database == owner.database();
         if !has_database || !self.prefix.is_empty() || !self.into.is_empty() {
+            restored.omits_shared |= owner == LibraryOwner::Cluster;
             return Ok(());
         }
         restored.selected += 1;
@@ -112,6 +113,8 @@ pub struct Restored {
 pub struct RestoredLibraries {
     pub selected: u64,
     pub rejected: u64,
+    /// Whether the backup has libraries of the cluster that were not selected.
+    pub omits_shared: bool,
 }
 
 /// Checks every checksum of an archive, and counts the keys that are selected and expired.

@@ -122,6 +122,11 @@ impl Args {
             );
             return Err(Error::new(ErrorCode::NotFound, detail).hint("check --prefix and --db"));
         }
+        if restored.libraries.omits_shared && restored.libraries.selected == 0 {
+            output::eprint_line(
+                "note: the backup has shared libraries of functions, which only a complete restore loads",
+            );
+        }
         let mut summary =
             if self.dry_run { dry_run_summary(&restored, &options) } else { summary(&restored) };
         if let Some(client) = client.filter(|client| client.cached_view().awaits_restore) {
@@ -256,7 +261,7 @@ impl<'a> Preparation<'a> {
                 destination.restore_settings(&self.saved)?;
             } else if !self.saved.settings.is_empty() {
                 output::eprint_line(
-                    "restoring only keys: the settings and the tokens of this cluster stay as they are",
+                    "restoring only data: the settings and the tokens of this cluster stay as they are",
                 );
             }
         }
