@@ -279,6 +279,23 @@ impl SettingsArgs {
     }
 }
 
+/// Fails if two ports of `node` are the same. The failure to bind the second would blame another process.
+fn check_distinct_ports(node: &NodeOptions) -> Result<()> {
+    let mut ports = vec![("the main port", node.port)];
+    if let Some(sentinel) = &node.sentinel {
+        ports.push(("--sentinel-port", sentinel.port));
+        ports.push(("--sentinel-data-port", sentinel.data_port));
+    }
+    ports.extend(node.cluster_port.map(|port| ("--cluster-port", port)));
+    for (index, (name, port)) in ports.iter().enumerate() {
+        if let Some((earlier, _)) = ports[..index].iter().find(|(_, other)| other == port) {
+            return Err(Error::new(ErrorCode::Usage, format!("{earlier} and {name} are both {port}"))
+                .hint(format!("choose another {name}")));
+        }
+    }
+    Ok(())
+}
+
 impl StoreArgs {
     /// Gives `node` a worker that names no group, and returns its options.
     fn add_worker(self, node: &mut NodeOptions) -> Result<&mut WorkerOptions> {
@@ -295,6 +312,7 @@ impl StoreArgs {
             node.sentinel = Some(SentinelOptions { port, data_port, names: self.sentinel_name });
         }
         node.cluster_port = self.cluster_port;
+        check_distinct_ports(node)?;
         let worker = WorkerOptions {
             reserve: self.reserve.map_or_else(|| default_reserve(&node.data), |reserve| reserve as u64),
             clone: None,
