@@ -161,6 +161,26 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
 }
 
+/// Names the workers that were started without `option`, if others have that port.
+fn missing_port_note(
+    status: &MasterStatus,
+    option: &str,
+    port: fn(&NodeEntry) -> Option<u16>,
+) -> Option<String> {
+    let entries =
+        status.workers.iter().map(|worker| &worker.entry).filter(|entry| entry.removal_reason.is_none());
+    let (with, without): (Vec<&NodeEntry>, Vec<&NodeEntry>) =
+        entries.partition(|entry| port(entry).is_some());
+    if with.is_empty() || without.is_empty() {
+        return None;
+    }
+    let addresses: Vec<&str> = without.iter().map(|entry| entry.address.as_str()).collect();
+    Some(format!(
+        "{option} is missing on {}, so its clients depend on the other nodes\n",
+        addresses.join(", ")
+    ))
+}
+
 fn cross_slot_note(status: &MasterStatus) -> Option<String> {
     status.cross_slot_error.as_ref().map(|error| format!("commands are failing with {error}"))
 }
@@ -302,6 +322,8 @@ pub fn render(status: &MasterStatus) -> String {
         out.extend(workers.iter().map(|worker| worker_notes(worker)));
     }
     out.extend(upgrade_note(status));
+    out.extend(missing_port_note(status, "--sentinel-port", |entry| entry.sentinel_port));
+    out.extend(missing_port_note(status, "--cluster-port", |entry| entry.cluster_port));
     out.extend(cross_slot_note(status).map(|note| note + "\n"));
     for worker in removed.iter().filter(|worker| !worker.entry.server) {
         out += &format!(
