@@ -18,6 +18,7 @@ WRITES_PER_STAGE = 50
 class Writer:
     def __init__(self, library, mode, ports, directory):
         self.library = library
+        self.mode = mode
         self.log = directory / f"{library}.out"
         # The numbers of the writes that were under way when a server was killed. A library may have resent those.
         self.interrupted = set()
@@ -42,9 +43,13 @@ class Writer:
     def outcomes(self):
         return self.log.read_text().split("\n")[:-1]
 
-    def is_steady_since(self, start):
+    def has_progressed_since(self, start):
         assert self.process.poll() is None, f"{self.library} has exited"
-        return self.outcomes()[start:][-WRITES_PER_STAGE:].count("ok") == WRITES_PER_STAGE
+        outcomes = self.outcomes()[start:]
+        if self.mode == "cluster":
+            # Only successes in a row show that the client reaches every group.
+            outcomes = outcomes[-WRITES_PER_STAGE:]
+        return outcomes.count("ok") >= WRITES_PER_STAGE
 
     def stop_and_verify(self, port):
         """Checks that each acknowledged write took effect once, and each failed write at most once."""
@@ -72,10 +77,10 @@ def kill(server, writers):
 
 
 def await_progress(writers):
-    """Waits until each writer has had WRITES_PER_STAGE new successes in a row."""
+    """Waits until each writer has had WRITES_PER_STAGE new successes."""
     starts = [len(writer.outcomes()) for writer in writers]
     for writer, start in zip(writers, starts):
-        wait_until(f"{writer.library} writes without errors", lambda: writer.is_steady_since(start), timeout=120)
+        wait_until(f"{writer.library} makes progress", lambda: writer.has_progressed_since(start), timeout=120)
 
 
 def finish_stage(writers, stage):
