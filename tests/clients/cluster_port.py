@@ -38,7 +38,7 @@ def check_stage(cluster, writers, stage, may_fail=False):
         await_progress(writers)
         return cluster.redirects() == before
 
-    wait_until("the redirects stop", redirects_have_stopped, timeout=120)
+    assert any(redirects_have_stopped() for _ in range(10)), "the redirects do not stop"
     for error in finish_stage(writers, stage):
         assert may_fail and not REDIRECT_LOOP.search(error), error
 
@@ -94,6 +94,8 @@ def main():
         wait_until("the first servers have exited", lambda: all(server.process.poll() is not None for server in first))
         check_stage(cluster, writers, "the first group was drained")
         check_slots(second[0], masters=1)
+        # node-redis remembers only masters and the addresses that it was given, so it would have nobody left to ask.
+        writers.pop(LIBRARIES.index("node-redis")).stop_and_verify(cluster.entry.port)
         fail_over(cluster, writers, second)
         for writer in writers:
             writer.stop_and_verify(cluster.entry.port)

@@ -65,7 +65,7 @@ class Writer:
             may_repeat = number in self.interrupted or self.library == "streaq"
             assert count <= 1 or may_repeat, f"{keys[number]} was incremented {count} times"
         repeated = sum(count > 1 for count in counts)
-        print(f"ok      {self.library}: {outcomes.count('ok')} acknowledged, none lost, {repeated} resent at a kill")
+        print(f"ok      {self.library}: {outcomes.count('ok')} acknowledged, none lost, {repeated} repeated")
 
 
 def kill(server, writers):
