@@ -8,6 +8,7 @@ use super::connection::{Values, malformed};
 use super::source::{Session, Source, unreachable};
 use super::survey::{MAX_SKEW_MS, has_field_ttls};
 use crate::access::Databases;
+use crate::api::slots::split_database;
 use crate::api::{Item, KeyType};
 use crate::client::{Client, ResumePoint};
 use crate::encoding::text::{excerpt, pluralize};
@@ -146,8 +147,8 @@ impl Comparison {
         for database in databases {
             let mut seen = BTreeSet::new();
             let mut add = |rank: usize, name: Bytes| {
-                // The HTTP API cannot address the empty key.
-                if !name.is_empty() && seen.insert(name.clone()) {
+                // The HTTP API cannot address the empty key, and lists that of database 0 with a prefix.
+                if !split_database(&name).1.is_empty() && seen.insert(name.clone()) {
                     ranked.push((rank, database, name));
                 }
             };

@@ -324,6 +324,7 @@ fn interrupted_cut_over_leaves_the_source_serving() {
     let [mut source, mut target] = [port, cluster.server.port].map(|port| Redis::connect(port).unwrap());
     let mut import = follow(&cluster.env, &url, &cluster.server.address(), &[]);
     import.wait_for(&["in step"]);
+    source.call(&["SET", "", "the empty key is no difference"]);
     for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::KILL] {
         let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut command = cluster.env.command(binary());
