@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 91f374e4
+crc32 5327ac57
 "#;
 
 #[test]
