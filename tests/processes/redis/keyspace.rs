@@ -114,10 +114,8 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     assert_eq!(query_db(&clone, 3, "SET new x"), ok());
     assert_counts(&[&clone], &[(0, 0, 0), (3, 1, 0)]);
     let info = text(query_db(&clone, 0, "INFO Stats clients"));
-    assert!(
-        info.contains("# Stats") && !info.contains("# Server") && !info.contains("expired_keys"),
-        "{info}"
-    );
+    assert!(info.contains("# Stats") && !info.contains("# Server"), "{info}");
+    assert!(info.contains("expired_keys:"), "{info}");
 }
 
 #[test]
