@@ -99,7 +99,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("mlua", &["kv/script"]),
     ("catstore_client", &[]),
     ("clap", &["cmd"]),
-    ("object_store", &["transfer/repository/objects", "transfer/repository/s3"]),
+    ("object_store", &["transfer/repository/objects"]),
 ];
 
 /// The modules that may use `unsafe`.

@@ -21,7 +21,5 @@ mod format;
 mod log_reader;
 pub mod objects;
 pub mod restore;
-#[cfg(feature = "s3")]
-mod s3;
 mod settings;
 mod share;

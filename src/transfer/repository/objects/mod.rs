@@ -1,5 +1,8 @@
 //! The objects of a repository, in a directory or in S3. All methods block.
 
+#[cfg(feature = "s3")]
+mod s3;
+
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
@@ -38,7 +41,7 @@ impl Objects {
         };
         let store: Box<dyn ObjectStore> = match name.split_once("://") {
             #[cfg(feature = "s3")]
-            Some(("s3", path)) => super::s3::open(path).map_err(|error| unusable(&error))?,
+            Some(("s3", path)) => s3::open(path).map_err(|error| unusable(&error))?,
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => return Err(unusable(&"this build lacks S3; use the one from `make install`")),
             Some(_) => return Err(unusable(&"a repository is a directory or s3://BUCKET/PREFIX")),

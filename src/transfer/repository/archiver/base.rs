@@ -1,0 +1,150 @@
+//! Takes bases, and schedules the inspections between them.
+
+use super::{Archiver, POLL_INTERVAL, Progress, RETRY_DELAY, SETTINGS, Settings, Stream};
+use crate::api::{BackupView, SlotSet};
+use crate::backoff::Backoff;
+use crate::encoding::text::{format_bytes, format_time};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::replay::{self, ArchiveRequest};
+use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
+use crate::transfer::repository::format::{self, Base, MANIFEST_NAME, Part, TimelineId};
+use crate::transfer::repository::log_reader;
+use crate::transfer::repository::settings::Recorder;
+use parking_lot::Mutex;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+const ROWS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A new base bounds the time of a replay. It is taken once the segments after the last are twice its size, and at least
+/// this large, or once that is this old.
+const MIN_CHAIN_BYTES: u64 = 1 << 30;
+const MAX_BASE_AGE: Duration = Duration::from_secs(24 * 3600);
+/// Inspections take at most a hundredth of the time, within these intervals.
+const MIN_INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+
+impl Archiver<'_> {
+    /// Takes the bases that are due, and inspects the repository from time to time.
+    pub(super) fn maintain(&self, initial: &Catalog, recorder: &Mutex<Recorder>) {
+        let keep = self.settings.keep;
+        let mut inspect_at = Instant::now();
+        let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
+        while !self.is_stopping() {
+            let streams: Vec<_> = self
+                .streams
+                .lock()
+                .values()
+                .filter(|stream| !stream.has_ended.load(Ordering::Relaxed))
+                .cloned()
+                .collect();
+            let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
+            for (stream, progress) in open() {
+                let is_due = progress.base.is_none_or(|(time, size, version)| {
+                    let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
+                    is_set_back
+                        || version < self.cluster_version()
+                        || Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
+                        || progress.chain_bytes > MIN_CHAIN_BYTES.max(2 * size)
+                });
+                if is_due && let Err(error) = self.take_base(stream, progress) {
+                    self.handle(&format!("the base of group {}", progress.timeline.group), error);
+                }
+            }
+            if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= inspect_at {
+                let started = Instant::now();
+                if let Err(error) = self.inspect(open().collect(), &mut last_period) {
+                    self.handle("the repository", error);
+                }
+                if let Err(error) = self.repair_settings(&mut recorder.lock()) {
+                    self.handle(SETTINGS, error);
+                }
+                let interval =
+                    (100 * started.elapsed()).clamp(MIN_INSPECTION_INTERVAL, MAX_INSPECTION_INTERVAL);
+                inspect_at = Instant::now() + interval.min(keep / 4);
+            }
+            self.pause(POLL_INTERVAL);
+        }
+    }
+
+    fn take_base(&self, stream: &Stream, Progress { timeline, incarnation, .. }: Progress) -> Result<()> {
+        let Settings { client, objects, .. } = self.settings;
+        self.share.check_room(
+            self.settings.objects,
+            self.settings.keep,
+            stream.rejected_base_bytes.load(Ordering::Relaxed),
+        )?;
+        let snapshot = client.begin_backup(timeline.group)?;
+        let mut base = Base {
+            index: snapshot.index,
+            time: snapshot.time,
+            slots: snapshot.slots.clone(),
+            parts: Vec::new(),
+            version: client.cluster()?.cluster_version,
+        };
+        let bytes_before = stream.progress.lock().map_or(0, |progress| progress.chain_bytes);
+        let copied = self.copy_rows(timeline, &snapshot, &mut base.parts);
+        client.end_backup(&snapshot);
+        let had_no_room = copied.as_ref().is_err_and(|error| error.code() == ErrorCode::DiskFull);
+        stream.rejected_base_bytes.store(if had_no_room { base.size() } else { 0 }, Ordering::Relaxed);
+        // Once a later entry has been archived, the base is known to be from the history of this timeline.
+        let is_confirmed = || match *stream.progress.lock() {
+            Some(progress) if progress.timeline == timeline && snapshot.incarnation == incarnation => {
+                let is_followed = progress.archived > base.index;
+                (is_followed || stream.has_ended.load(Ordering::Relaxed)).then_some(is_followed)
+            }
+            _ => Some(false),
+        };
+        if copied.is_err() || Backoff::up_to(POLL_INTERVAL / 5).poll(is_confirmed) != Some(true) {
+            // What remains is deleted by the next expiry.
+            let _ = objects
+                .delete((0..base.parts.len()).map(|number| timeline.part_path(base.index, number)).collect());
+            self.pause(RETRY_DELAY);
+            return copied;
+        }
+        self.write_manifest(timeline, &base)?;
+        for progress in stream.progress.lock().iter_mut().filter(|progress| progress.timeline == timeline) {
+            progress.base = Some((base.time, base.size(), base.version));
+            progress.chain_bytes -= bytes_before;
+        }
+        stream.advanced.notify_all();
+        let size = format_bytes(base.size());
+        (self.settings.report)(&format!(
+            "group {}: a chain starts at {} with a base of {size}",
+            timeline.group,
+            format_time(base.time + 1)
+        ));
+        Ok(())
+    }
+
+    fn copy_rows(&self, timeline: TimelineId, snapshot: &BackupView, parts: &mut Vec<Part>) -> Result<()> {
+        let Settings { client, progress, .. } = self.settings;
+        let bar = progress(&format!("base of group {}", timeline.group), snapshot.bytes);
+        // The leader keeps its snapshot for a minute.
+        let patience = || Backoff::up_to(RETRY_DELAY).within(ROWS_TIMEOUT / 2);
+        let mut next = Some(Vec::new());
+        while let Some(after) = next {
+            if self.is_stopping() {
+                return Err(Error::new(ErrorCode::Closed, "the archiver is stopping"));
+            }
+            let request =
+                log_reader::encode(&ArchiveRequest::ReadRows { backup: snapshot.id, after: after.into() });
+            let is_busy =
+                |error: &Error| matches!(error.code(), ErrorCode::Repairing | ErrorCode::Overloaded);
+            let chunk =
+                patience().retry(is_busy, || client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT))?;
+            next = replay::next_chunk(&chunk)?;
+            let path = timeline.part_path(snapshot.index, parts.len());
+            let (part, object) = Part::encode(&path, &chunk);
+            parts.push(part);
+            let may_pass = |error: &Error| error.code() != ErrorCode::DiskFull && !self.is_stopping();
+            patience().retry(may_pass, || self.put(&path, &object))?;
+            bar.inc(chunk.len() as u64);
+        }
+        Ok(())
+    }
+
+    pub(super) fn write_manifest(&self, timeline: TimelineId, base: &Base) -> Result<()> {
+        let path = timeline.base_path(base.index, MANIFEST_NAME);
+        self.settings.objects.put(&path, format::seal(&path, base))
+    }
+}

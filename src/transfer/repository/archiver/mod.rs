@@ -1,0 +1,232 @@
+//! Archives a cluster until it is stopped.
+//!
+//! Each group has two threads. One reads its log and writes segments. The other renews the [hold](crate::kv::ArchiveHold)
+//! with what has been written, so a slow repository does not cost the lease. One more thread takes bases, inspects the
+//! repository and deletes expired chains, and another records the settings of the databases.
+//! Nothing is spooled: what cannot be written waits in the replicas' logs.
+
+mod base;
+mod follower;
+mod hold;
+mod inspect;
+mod start;
+mod timeline;
+
+pub use start::{archive, end};
+
+use super::catalog::Catalog;
+use super::format::TimelineId;
+use super::objects::Objects;
+use super::settings::Recorder;
+use super::share::Share;
+use crate::api::GroupView;
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::error::{Error, ErrorCode, Result};
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use parking_lot::{Condvar, Mutex};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+/// How often the log is read, unless there is a backlog.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often a problem is reported while it lasts.
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The subject of problems with the [`Recorder`].
+const SETTINGS: &str = "the settings of the databases";
+
+/// The settings of an archiver.
+#[derive(Clone, Copy)]
+pub struct Settings<'a> {
+    pub client: &'a Client,
+    pub objects: &'a Objects,
+    /// How far back moments stay restorable.
+    pub keep: Duration,
+    /// Whether to take bases even of the groups whose chains can be continued.
+    pub takes_new_bases: bool,
+    /// Stops the archiver when it is set.
+    pub stop: &'a AtomicBool,
+    /// Creates a progress bar from a label and a number of bytes.
+    pub progress: fn(&str, u64) -> ProgressBar,
+    /// Prints a line.
+    pub report: fn(&str),
+}
+
+/// How far the open timeline of a group has got.
+#[derive(Debug, Clone, Copy)]
+struct Progress {
+    timeline: TimelineId,
+    incarnation: u64,
+    /// The last entry that was read, and the last one that is in the repository.
+    seen: u64,
+    archived: u64,
+    /// The time of the last segment that has one.
+    until: u64,
+    /// The time, the size and the cluster version of the last base, and the size of the segments after it.
+    base: Option<(u64, u64, u32)>,
+    chain_bytes: u64,
+    /// Why the timeline must end.
+    fault: Option<&'static str>,
+}
+
+/// What the threads of one group share.
+#[derive(Default)]
+struct Stream {
+    progress: Mutex<Option<Progress>>,
+    advanced: Condvar,
+    has_ended: AtomicBool,
+    /// How many bytes of the last base were written or about to be, if it found no room.
+    rejected_base_bytes: AtomicU64,
+}
+
+impl Stream {
+    /// Makes the follower begin another timeline, unless it has left this one already.
+    fn break_off(&self, timeline: TimelineId, reason: &'static str) {
+        if let Some(progress) = self.progress.lock().as_mut().filter(|progress| progress.timeline == timeline)
+        {
+            progress.fault = Some(reason);
+        }
+    }
+}
+
+struct Archiver<'a> {
+    settings: Settings<'a>,
+    id: u64,
+    cluster: String,
+    /// The groups whose lease it has had. That of another may still belong to a predecessor.
+    leased: Mutex<BTreeSet<u32>>,
+    /// Whether a follower has counted a gap that no inspection has seen yet.
+    has_counted_gap: AtomicBool,
+    streams: Mutex<BTreeMap<u32, Arc<Stream>>>,
+    failure: Mutex<Option<Error>>,
+    /// When the problems with each subject were last reported.
+    reported: Mutex<BTreeMap<String, Instant>>,
+    share: Share,
+}
+
+impl Archiver<'_> {
+    fn record_settings(&self, recorder: &mut Recorder) -> Result<()> {
+        let Settings { client, objects, .. } = self.settings;
+        recorder.update(objects, client.cached_view().version(), || client.save_databases())
+    }
+
+    /// Records the settings again if the repository has lost them.
+    fn repair_settings(&self, recorder: &mut Recorder) -> Result<()> {
+        recorder.verify(self.settings.objects)?;
+        self.record_settings(recorder)
+    }
+
+    fn run(&self, catalog: &Catalog) {
+        // No moment may become restorable before its settings are.
+        let recorder = Mutex::new(Recorder::new(&self.cluster, &catalog.records));
+        self.persist(SETTINGS, || self.repair_settings(&mut recorder.lock()));
+        std::thread::scope(|scope| {
+            scope.spawn(|| self.maintain(catalog, &recorder));
+            scope.spawn(|| {
+                while !self.is_stopping() {
+                    self.pause(POLL_INTERVAL);
+                    if let Err(error) = self.record_settings(&mut recorder.lock()) {
+                        self.handle(SETTINGS, error);
+                    }
+                }
+            });
+            while !self.is_stopping() {
+                match self.settings.client.cluster() {
+                    Ok(view) if view.cluster != self.cluster => self.fail(Error::new(
+                        ErrorCode::Conflict,
+                        "another cluster has taken the place of this one",
+                    )),
+                    Ok(view) => {
+                        self.share.refresh(self.settings.objects, self.settings.client);
+                        let is_archived =
+                            |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
+                        for group in view
+                            .groups
+                            .iter()
+                            .filter(|group| !group.members.is_empty() || is_archived(group))
+                            .map(|group| group.group)
+                        {
+                            self.streams.lock().entry(group).or_insert_with(|| {
+                                let stream = Arc::<Stream>::default();
+                                let reading = Arc::clone(&stream);
+                                let renewing = Arc::clone(&stream);
+                                scope.spawn(move || self.follow(group, &reading, catalog));
+                                scope.spawn(move || self.renew(group, &renewing));
+                                stream
+                            });
+                        }
+                    }
+                    Err(error) => self.handle("the cluster", error),
+                }
+                self.pause(RETRY_DELAY);
+            }
+        });
+    }
+
+    /// Writes rows or log entries to the repository, if it has room.
+    fn put(&self, path: &str, object: &Bytes) -> Result<()> {
+        self.share.check_room(self.settings.objects, self.settings.keep, object.len() as u64)?;
+        self.settings.objects.put(path, object.clone())?;
+        self.share.add(object.len() as u64);
+        Ok(())
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.settings.stop.load(Ordering::Relaxed)
+    }
+
+    fn pause(&self, duration: Duration) {
+        Backoff::up_to(POLL_INTERVAL).within(duration).wait_for(|| self.is_stopping());
+    }
+
+    fn fail(&self, error: Error) {
+        self.failure.lock().get_or_insert(error);
+        self.settings.stop.store(true, Ordering::Relaxed);
+    }
+
+    /// Stops the archiver if waiting cannot help, and otherwise reports `error` from time to time.
+    fn handle(&self, subject: &str, error: Error) {
+        if matches!(
+            error.code(),
+            ErrorCode::Conflict
+                | ErrorCode::Unauthorized
+                | ErrorCode::Forbidden
+                | ErrorCode::IncompatibleDataDir
+        ) {
+            return self.fail(error);
+        }
+        let mut reported = self.reported.lock();
+        if !self.is_stopping() && reported.get(subject).is_none_or(|at| at.elapsed() > REPORT_INTERVAL) {
+            reported.insert(subject.to_owned(), Instant::now());
+            (self.settings.report)(&format!("{subject}: {error}; retrying"));
+        }
+    }
+
+    /// Repeats `attempt` until it succeeds. Returns `None` if the archiver stops first.
+    fn persist<T>(&self, subject: &str, mut attempt: impl FnMut() -> Result<T>) -> Option<T> {
+        loop {
+            match attempt() {
+                Ok(value) => return Some(value),
+                Err(error) => self.handle(subject, error),
+            }
+            self.pause(RETRY_DELAY);
+            if self.is_stopping() {
+                return None;
+            }
+        }
+    }
+
+    fn cluster_version(&self) -> u32 {
+        self.settings.client.cached_view().cluster_version
+    }
+
+    fn group(&self, group: u32) -> GroupView {
+        self.settings.client.cached_view().group(group).cloned().unwrap_or_default()
+    }
+}

@@ -1,0 +1,108 @@
+//! Decides where the follower of a group starts.
+
+use super::Progress;
+use super::follower::Follower;
+use crate::encoding::text::format_time;
+use crate::error::ErrorCode;
+use crate::kv::types::archive::HoldAction;
+use crate::transfer::repository::catalog::Catalog;
+use crate::transfer::repository::format::{Base, SegmentContents};
+use crate::transfer::repository::log_reader::LogReader;
+use std::sync::atomic::Ordering;
+
+impl Follower<'_> {
+    /// Continues the last timeline of the group, and returns whether there is one that can be continued.
+    pub(super) fn resume(&mut self, catalog: &Catalog) -> Option<bool> {
+        let timeline = self.timeline;
+        let Some(last) = catalog.timelines.get(&timeline).and_then(|found| found.segments.last()) else {
+            return Some(false);
+        };
+        let contents = self.archiver.persist(&self.subject, || {
+            match self
+                .archiver
+                .settings
+                .objects
+                .get(&last.path(timeline))
+                .and_then(|object| last.decode(timeline, &object))
+            {
+                Err(error) if error.code() != ErrorCode::Corrupt => Err(error),
+                contents => Ok(contents),
+            }
+        })?;
+        let Ok(SegmentContents { incarnation, entries }) = contents else {
+            return self.begin_timeline(Some("its last segment is damaged")).map(|()| true);
+        };
+        let chain = if self.archiver.settings.takes_new_bases {
+            None
+        } else {
+            catalog
+                .chains()
+                .into_iter()
+                .rfind(|chain| chain.timeline == timeline && chain.segments.last() == Some(last))
+        };
+        self.reader = LogReader::after(incarnation, last.last, entries.last());
+        self.previous = last.hash;
+        *self.stream.progress.lock() = Some(Progress {
+            until: chain.map_or(0, |chain| chain.until),
+            base: chain.map(|chain| (chain.base.time, chain.base.size(), chain.base.version)),
+            chain_bytes: chain.iter().flat_map(|chain| chain.segments).map(|segment| segment.size).sum(),
+            ..self.start()
+        });
+        Some(true)
+    }
+
+    /// Starts a timeline at the end of the log, or at its start in a group that is new. `gap` says why the last one has ended.
+    pub(super) fn begin_timeline(&mut self, gap: Option<&str>) -> Option<()> {
+        let Follower { archiver, subject, .. } = &*self;
+        let group = self.timeline.group;
+        let until =
+            self.stream.progress.lock().take().map(|progress| progress.until).filter(|until| *until > 0);
+        if archiver.group(group).members.is_empty() {
+            return None;
+        }
+        let send = |action| archiver.persist(subject, || archiver.send(group, action))?;
+        if let Some(reason) = gap {
+            let after = until.map(|until| format!(" after {}", format_time(until))).unwrap_or_default();
+            (archiver.settings.report)(&format!(
+                "{subject}: there is a gap{after}, because {reason}; taking a new base"
+            ));
+            send(HoldAction::CountGap)?;
+            archiver.has_counted_gap.store(true, Ordering::Relaxed);
+        }
+        let hold = match send(HoldAction::Renew)? {
+            hold if hold.is_from_empty && gap.is_none() => hold,
+            _ => send(HoldAction::Restart)?,
+        };
+        let incarnation =
+            archiver.persist(subject, || archiver.settings.client.cluster())?.group(group)?.incarnation;
+        self.timeline.number += 1;
+        self.reader = LogReader::after(incarnation.max(1), hold.released, None);
+        self.previous = 0;
+        let mut progress = self.start();
+        if hold.is_from_empty {
+            let base = Base {
+                index: hold.released,
+                time: hold.since,
+                version: self.archiver.cluster_version(),
+                ..Base::default()
+            };
+            self.archiver.persist(&self.subject, || self.archiver.write_manifest(self.timeline, &base))?;
+            progress.base = Some((base.time, 0, base.version));
+        }
+        *self.stream.progress.lock() = Some(progress);
+        Some(())
+    }
+
+    fn start(&self) -> Progress {
+        Progress {
+            timeline: self.timeline,
+            incarnation: self.reader.incarnation,
+            seen: self.reader.last,
+            archived: self.reader.last,
+            until: 0,
+            base: None,
+            chain_bytes: 0,
+            fault: None,
+        }
+    }
+}
