@@ -58,10 +58,10 @@ fn json_line(level: Level, target: &str, message: &str, code: Option<&'static st
     text::sanitize_json(&serde_json::to_string(&record).unwrap_or_default()) + "\n"
 }
 
-/// Installs the global logger. `node_format` is `None` for client commands, which log nothing unless
-/// `RUST_LOG` is set.
+/// Installs the global logger. `node_format` is `None` for client commands, which log only their trouble
+/// with a repository unless `RUST_LOG` is set.
 pub fn init(node_format: Option<LogFormat>) {
-    let filter = if node_format.is_some() { NODE_FILTER } else { "off" };
+    let filter = if node_format.is_some() { NODE_FILTER } else { "off,catstore::transfer::repository=warn" };
     let is_terminal = io::stderr().is_terminal();
     let style = if is_terminal && std::env::var_os("NO_COLOR").is_none() { "always" } else { "never" };
     let env = env_logger::Env::default().default_filter_or(filter).default_write_style_or(style);

@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
     /// Keep archiving every write to this directory or s3://BUCKET/PREFIX, so that any moment can be restored. S3 takes the usual
-    /// AWS_* variables
+    /// AWS_* variables, and the keys of a profile
     #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["file", "prefix"])]
     follow: Option<PathBuf>,
     /// With --follow, how far back moments stay restorable [default: 7d]
@@ -90,12 +90,13 @@ impl Args {
         let client = self.client.connect_patiently()?;
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+        let stop = signals::shutdown_flag()?;
         archiver::archive(archiver::Settings {
             client: &client,
-            objects: &Objects::open(repository)?,
+            objects: &Objects::open(repository)?.stopped_by(&stop),
             keep: self.keep.unwrap_or(DEFAULT_KEEP),
             takes_new_bases: self.new_base,
-            stop: &*signals::shutdown_flag()?,
+            stop: &stop,
             progress: progress::bytes_bar,
             report: |line| {
                 output::set_status_line(None);

@@ -1,16 +1,21 @@
-//! The objects of a repository, in a directory or in S3. All methods block.
+//! The objects of a repository, in a directory or in S3. All methods block, and wait out the failures of a bucket
+//! that may pass.
 
 #[cfg(feature = "s3")]
 mod s3;
 
+use crate::encoding::text::sanitize;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 /// The size of the largest object, also after decompression.
@@ -18,11 +23,37 @@ pub(super) const MAX_OBJECT_BYTES: u64 = 64 << 20;
 /// Objects are fetched ahead in groups of up to this many, and about this size.
 const READ_AHEAD_OBJECTS: usize = 32;
 const READ_AHEAD_BYTES: u64 = 16 << 20;
+/// How long an archiver that is told to stop may take for the remaining writes. Service managers allow 30 seconds.
+pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
+
+enum Store {
+    Directory(LocalFileSystem),
+    #[cfg(feature = "s3")]
+    Bucket(Box<s3::Bucket>),
+}
+
+/// An object in a listing.
+struct Listed<'a> {
+    pub path: &'a str,
+    pub size: u64,
+    /// When it was written, in Unix milliseconds.
+    pub time: i64,
+}
+
+impl<'a> From<&'a ObjectMeta> for Listed<'a> {
+    fn from(object: &'a ObjectMeta) -> Listed<'a> {
+        Listed {
+            path: object.location.as_ref(),
+            size: object.size,
+            time: object.last_modified.timestamp_millis(),
+        }
+    }
+}
 
 pub struct Objects {
     /// The location, for messages.
     pub name: String,
-    store: Box<dyn ObjectStore>,
+    store: Store,
     runtime: Runtime,
     directory: Option<PathBuf>,
 }
@@ -35,20 +66,22 @@ impl Objects {
 
     /// Opens a directory, which is created if necessary, or `s3://BUCKET/PREFIX`.
     pub fn open(location: &Path) -> Result<Objects> {
-        let name = crate::encoding::text::sanitize(&location.to_string_lossy());
+        let name = sanitize(&location.to_string_lossy());
         let unusable = |reason: &dyn std::fmt::Display| {
             Error::new(ErrorCode::Usage, format!("cannot use {name}: {reason}"))
         };
-        let store: Box<dyn ObjectStore> = match name.split_once("://") {
+        let store = match name.split_once("://") {
             #[cfg(feature = "s3")]
-            Some(("s3", path)) => s3::open(path).map_err(|error| unusable(&error))?,
+            Some(("s3", path)) => {
+                Store::Bucket(Box::new(s3::Bucket::open(path).map_err(|error| unusable(&error))?))
+            }
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => return Err(unusable(&"this build lacks S3; use the one from `make install`")),
             Some(_) => return Err(unusable(&"a repository is a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::create_dir_all(location).map_err(|error| unusable(&error))?;
                 let files = LocalFileSystem::new_with_prefix(location).map_err(|error| unusable(&error))?;
-                Box::new(files.with_fsync(true).with_automatic_cleanup(true))
+                Store::Directory(files.with_fsync(true).with_automatic_cleanup(true))
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
@@ -62,24 +95,59 @@ impl Objects {
         self.directory.as_deref()
     }
 
+    /// Makes all requests to a bucket fail once `stop` has been set for `STOP_GRACE`.
+    #[cfg_attr(not(feature = "s3"), expect(unused_variables))]
+    pub fn stopped_by(mut self, stop: &Arc<AtomicBool>) -> Objects {
+        match &mut self.store {
+            Store::Directory(_) => {}
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => bucket.patience.stop = Arc::clone(stop),
+        }
+        self
+    }
+
+    /// Returns whether each request takes a round trip, and costs money.
+    pub(super) fn is_remote(&self) -> bool {
+        self.directory.is_none()
+    }
+
+    /// Says why requests are being repeated, if any are.
+    pub(super) fn trouble(&self) -> Option<String> {
+        match &self.store {
+            Store::Directory(_) => None,
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => bucket.patience.trouble(),
+        }
+    }
+
     pub(super) fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
-        let written = self.runtime.block_on(self.store.put(&path.into(), bytes.into()));
-        written.map(drop).map_err(|error| self.error("write to", error))
+        match &self.store {
+            Store::Directory(files) => {
+                let written = self.runtime.block_on(files.put(&path.into(), bytes.into()));
+                written.map(drop).map_err(|error| self.directory_error("write to", &error))
+            }
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => self.runtime.block_on(bucket.put(path, bytes)),
+        }
     }
 
     /// # Errors
     ///
-    /// [`ErrorCode::Corrupt`] if the object is missing or too large, and otherwise [`ErrorCode::Io`].
+    /// [`ErrorCode::Corrupt`] if the object is missing or too large, [`ErrorCode::Unauthorized`] if keys that cannot be
+    /// renewed have expired, and otherwise [`ErrorCode::Io`].
     pub(super) fn get(&self, path: &str) -> Result<Bytes> {
         self.runtime.block_on(self.fetch(path))
     }
 
     async fn fetch(&self, path: &str) -> Result<Bytes> {
-        match self.store.get(&path.into()).await {
-            Ok(object) if object.meta.size > MAX_OBJECT_BYTES => Err(damaged(path, "is too large")),
-            Ok(object) => object.bytes().await.map_err(|error| self.error("read", error)),
-            Err(object_store::Error::NotFound { .. }) => Err(damaged(path, "is missing")),
-            Err(error) => Err(self.error("read", error)),
+        match &self.store {
+            Store::Directory(files) => match download(files, &path.into(), path).await {
+                Ok(object) => object,
+                Err(object_store::Error::NotFound { .. }) => Err(missing(path)),
+                Err(error) => Err(self.directory_error("read", &error)),
+            },
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => bucket.get(path).await,
         }
     }
 
@@ -114,57 +182,77 @@ impl Objects {
 
     /// Calls `visit` with the path and the size of every object, in no particular order.
     pub(super) fn list(&self, mut visit: impl FnMut(&str, u64)) -> Result<()> {
-        let listing = self.store.list(None).try_for_each(|object| {
-            visit(object.location.as_ref(), object.size);
-            future::ready(Ok(()))
-        });
-        self.runtime.block_on(listing).map_err(|error| self.error("list", error))
+        self.walk(&mut |object| visit(object.path, object.size))
     }
 
     /// Returns the size in bytes of the objects that were written at or after `time`, in Unix milliseconds.
     pub(super) fn size_since(&self, time: u64) -> Result<u64> {
-        let sum = self.store.list(None).try_fold(0, |bytes, object| {
-            let is_recent = object.last_modified.timestamp_millis() >= time as i64;
-            future::ready(Ok(if is_recent { bytes + object.size } else { bytes }))
-        });
-        self.runtime.block_on(sum).map_err(|error| self.error("list", error))
+        let mut bytes = 0;
+        self.walk(&mut |object| {
+            if object.time >= time as i64 {
+                bytes += object.size;
+            }
+        })?;
+        Ok(bytes)
+    }
+
+    fn walk(&self, visit: &mut dyn FnMut(Listed<'_>)) -> Result<()> {
+        match &self.store {
+            Store::Directory(files) => {
+                let listing = files.list(None).try_for_each(|object| {
+                    visit(Listed::from(&object));
+                    future::ready(Ok(()))
+                });
+                self.runtime.block_on(listing).map_err(|error| self.directory_error("list", &error))
+            }
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => self.runtime.block_on(bucket.list(visit)),
+        }
     }
 
     pub(super) fn delete(&self, paths: Vec<String>) -> Result<()> {
-        let paths = stream::iter(paths).map(|path| Ok(ObjectPath::from(path))).boxed();
-        let deletions = self.store.delete_stream(paths).map(|result| match result {
-            Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.error("delete from", error)),
-        });
-        self.runtime.block_on(deletions.try_collect())
+        match &self.store {
+            Store::Directory(files) => {
+                let paths = stream::iter(paths).map(|path| Ok(ObjectPath::from(path))).boxed();
+                let deletions = files.delete_stream(paths).map(|result| match result {
+                    Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
+                    Err(error) => Err(self.directory_error("delete from", &error)),
+                });
+                self.runtime.block_on(deletions.try_collect())
+            }
+            #[cfg(feature = "s3")]
+            Store::Bucket(bucket) => self.runtime.block_on(bucket.delete(&paths)),
+        }
     }
 
-    fn error(&self, action: &str, cause: object_store::Error) -> Error {
-        let hint = match self.directory {
-            None => "check the bucket and the AWS_* variables",
-            Some(_) => "check the directory and its free space",
-        };
-        Error::new(
-            ErrorCode::Io,
-            format!("cannot {action} {}: {}", self.name, crate::encoding::text::sanitize(&explain(&cause))),
-        )
-        .hint(hint)
+    fn directory_error(&self, action: &str, cause: &dyn std::error::Error) -> Error {
+        Error::new(ErrorCode::Io, format!("cannot {action} {}: {}", self.name, sanitize(&root_cause(cause))))
+            .hint("check the directory and its free space")
     }
 }
 
-/// Returns the message of the S3 server, or else the root cause.
-fn explain(error: &object_store::Error) -> String {
-    const INSTANCE_METADATA_HOST: &str = "169.254.169.254";
-    let text = error.to_string();
-    let element = |name| Some(text.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
-    if text.contains(INSTANCE_METADATA_HOST) {
-        return "found no credentials".to_owned();
+/// Reads the object `path` from its `location` in `store`. The outer error concerns the request, and the inner one the object.
+async fn download(
+    store: &dyn ObjectStore,
+    location: &ObjectPath,
+    path: &str,
+) -> object_store::Result<Result<Bytes>> {
+    let object = store.get(location).await?;
+    if object.meta.size > MAX_OBJECT_BYTES {
+        return Ok(Err(damaged(path, "is too large")));
     }
-    if let Some((code, message)) = element("Code").zip(element("Message")) {
-        return format!("{code}: {}", message.trim_end_matches('.'));
+    object.bytes().await.map(Ok)
+}
+
+fn root_cause(mut error: &dyn std::error::Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
     }
-    let causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-    causes.last().map_or(text.clone(), ToString::to_string)
+    error.to_string()
+}
+
+fn missing(path: &str) -> Error {
+    damaged(path, "is missing")
 }
 
 pub(super) fn damaged(path: &str, problem: &str) -> Error {

@@ -1,53 +1,179 @@
-//! Connects to a bucket, with the settings in the `AWS_*` variables.
+//! A bucket, with the settings in the `AWS_*` variables or in a [`profile`]. Every request is made with [`patience`].
 
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::prefix::PrefixStore;
-use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
-use std::time::Duration;
+mod patience;
+mod profile;
 
-/// Opens `BUCKET/PREFIX`, or says which setting is invalid.
-pub fn open(path: &str) -> Result<Box<dyn ObjectStore>, String> {
-    check_settings(path)?;
-    open_bucket(path).map_err(|error| error.to_string())
+use super::{Listed, download};
+use crate::error::{Error, Result};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
+use object_store::path::Path as ObjectPath;
+use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use patience::{Cause, Failure, Patience};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The most objects that S3 deletes with one request.
+const BULK_DELETE_OBJECTS: usize = 1000;
+
+pub(super) struct Bucket {
+    /// Sends checksums, which Object Lock requires, and deletes in bulk.
+    full: AmazonS3,
+    /// Does neither, because some servers reject them.
+    basic: AmazonS3,
+    /// Whether `basic` has made the last successful request of each kind.
+    writes_basic: AtomicBool,
+    deletes_basic: AtomicBool,
+    prefix: ObjectPath,
+    pub patience: Patience,
+}
+
+impl Bucket {
+    /// Opens `BUCKET/PREFIX`, or says which setting is invalid.
+    pub fn open(path: &str) -> std::result::Result<Bucket, String> {
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        if bucket.is_empty() || !is_name(bucket) {
+            return Err("the name of the bucket is invalid".to_owned());
+        }
+        for (name, value) in std::env::vars_os() {
+            if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) {
+                check_setting(name, &value.to_string_lossy())?;
+            }
+        }
+        // This fails only if it has been done already.
+        let _ = std::sync::Arc::unwrap_or_clone(crate::tls::crypto_provider()).install_default();
+
+        let builder = profile::apply(AmazonS3Builder::from_env())?
+            .with_bucket_name(bucket)
+            // Only an endpoint that the user has given can be one without TLS.
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true")
+            // Timeouts and retries are left to `Patience`.
+            .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h")
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
+        let has_fixed_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
+        let full = builder.clone().with_checksum_algorithm(Checksum::SHA256);
+        let full = full.build().map_err(|error| error.to_string())?;
+        let basic = builder.with_credentials(full.credentials().clone()).with_disable_bulk_delete(true);
+        Ok(Bucket {
+            full,
+            basic: basic.build().map_err(|error| error.to_string())?,
+            writes_basic: AtomicBool::new(false),
+            deletes_basic: AtomicBool::new(false),
+            prefix: prefix.into(),
+            patience: Patience::new(format!("s3://{path}"), has_fixed_keys),
+        })
+    }
+
+    fn locate(&self, path: &str) -> ObjectPath {
+        let path = ObjectPath::from(path);
+        self.prefix.parts().chain(path.parts()).collect()
+    }
+
+    pub async fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
+        let path = self.locate(path);
+        let put = async |store: &AmazonS3| {
+            store.put(&path, bytes.clone().into()).await?;
+            Ok(())
+        };
+        self.with_either_client("write to", &self.writes_basic, put).await
+    }
+
+    pub async fn get(&self, path: &str) -> Result<Bytes> {
+        let location = self.locate(path);
+        let get = async || match download(&self.full, &location, path).await.map_err(Failure::from) {
+            Err(Failure { cause: Cause::NoSuchObject, .. }) => Ok(Err(super::missing(path))),
+            result => result,
+        };
+        self.patience.request("read", get).await.map_err(|failure| self.patience.error("read", &failure))?
+    }
+
+    pub(super) async fn list(&self, visit: &mut dyn FnMut(Listed<'_>)) -> Result<()> {
+        let prefix =
+            if self.prefix.as_ref().is_empty() { String::new() } else { format!("{}/", self.prefix) };
+        let mut options = PaginatedListOptions::default();
+        loop {
+            let list = async || Ok(self.full.list_paginated(Some(&prefix), options.clone()).await?);
+            let page = self.patience.request("list", list).await;
+            let page = page.map_err(|failure| self.patience.error("list", &failure))?;
+            for object in &page.result.objects {
+                if let Some(path) = object.location.as_ref().strip_prefix(&prefix) {
+                    visit(Listed { path, ..Listed::from(object) });
+                }
+            }
+            options.page_token = page.page_token.filter(|token| !token.is_empty());
+            if options.page_token.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    pub async fn delete(&self, paths: &[String]) -> Result<()> {
+        for paths in paths.chunks(BULK_DELETE_OBJECTS) {
+            let mut remaining: Vec<ObjectPath> = paths.iter().map(|path| self.locate(path)).collect();
+            // Another attempt continues where the last one has failed.
+            let delete = async |store: &AmazonS3| {
+                let mut results = store.delete_stream(stream::iter(remaining.clone()).map(Ok).boxed());
+                let mut outcome = Ok(());
+                while let Some(result) = results.next().await {
+                    match result.map_err(Failure::from) {
+                        Ok(deleted) => remaining.retain(|path| *path != deleted),
+                        Err(Failure { cause: Cause::NoSuchObject, .. })
+                            if std::ptr::eq(store, &self.basic) => {}
+                        Err(failure @ Failure { cause: Cause::Busy | Cause::Unreachable, .. }) => {
+                            outcome = Err(failure)
+                        }
+                        Err(failure) => return Err(failure),
+                    }
+                }
+                outcome
+            };
+            self.with_either_client("delete from", &self.deletes_basic, delete).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes a request with the client that has succeeded last, and if the server rejects it, with the other one.
+    async fn with_either_client(
+        &self,
+        action: &str,
+        prefers_basic: &AtomicBool,
+        mut attempt: impl AsyncFnMut(&AmazonS3) -> std::result::Result<(), Failure>,
+    ) -> Result<()> {
+        let error = |failure: Failure| -> Error { self.patience.error(action, &failure) };
+        let is_basic = prefers_basic.load(Ordering::Relaxed);
+        let [preferred, other] = if is_basic { [&self.basic, &self.full] } else { [&self.full, &self.basic] };
+        let rejection = match self.patience.request(action, async || attempt(preferred).await).await {
+            Err(Failure { cause: Cause::Rejected | Cause::NoSuchObject, reason }) => reason,
+            result => return result.map_err(error),
+        };
+        if let Err(mut failure) = self.patience.request(action, async || attempt(other).await).await {
+            if failure.reason != rejection {
+                failure.reason = format!("{rejection}, and then {}", failure.reason);
+            }
+            return Err(error(failure));
+        }
+        prefers_basic.store(!is_basic, Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
 
 /// `object_store` panics if it cannot put a setting into a URL or a header.
-fn check_settings(path: &str) -> Result<(), String> {
-    let is_name =
-        |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-    if !path.split('/').next().is_some_and(|bucket| !bucket.is_empty() && is_name(bucket)) {
-        return Err("the name of the bucket is invalid".to_owned());
+fn check_setting(name: &str, value: &str) -> std::result::Result<(), String> {
+    let key = name.trim_start_matches("AWS_").to_ascii_lowercase();
+    let is_url = || {
+        value.bytes().all(|byte| byte.is_ascii_graphic())
+            && reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
+    };
+    if key.starts_with("endpoint") && !is_url() {
+        return Err(format!("{name} must be a URL that starts with https:// or http://"));
     }
-    for (name, value) in std::env::vars_os() {
-        let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) else { continue };
-        let value = value.to_string_lossy();
-        let is_url = || {
-            value.bytes().all(|byte| byte.is_ascii_graphic())
-                && reqwest::Url::parse(&value).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
-        };
-        if name.starts_with("AWS_ENDPOINT") && !is_url() {
-            return Err(format!("{name} must be a URL that starts with https:// or http://"));
-        }
-        if value.contains(char::is_control) || name.ends_with("REGION") && !is_name(&value) {
-            return Err(format!("{name} contains an invalid character"));
-        }
+    if value.contains(char::is_control) || key.ends_with("region") && !is_name(value) {
+        return Err(format!("{name} contains an invalid character"));
     }
     Ok(())
-}
-
-fn open_bucket(path: &str) -> object_store::Result<Box<dyn ObjectStore>> {
-    // This fails only if it has been done already.
-    let _ = std::sync::Arc::unwrap_or_clone(crate::tls::crypto_provider()).install_default();
-    let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-    let store = AmazonS3Builder::from_env()
-        .with_bucket_name(bucket)
-        // Only an endpoint that the user has given can be one without TLS.
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true")
-        .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "60s")
-        .with_retry(RetryConfig {
-            max_retries: 4,
-            retry_timeout: Duration::from_secs(20),
-            ..RetryConfig::default()
-        });
-    Ok(Box::new(PrefixStore::new(store.build()?, prefix)))
 }
