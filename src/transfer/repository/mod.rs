@@ -21,5 +21,6 @@ mod format;
 mod log_reader;
 pub mod objects;
 pub mod restore;
+mod route;
 mod settings;
 mod share;

@@ -1,9 +1,9 @@
 //! Restores a moment from a repository. One group at a time is replayed in a temporary directory, and then read like the
 //! snapshot of a backup. Nothing is written to the cluster before every object has been verified.
 
-use super::catalog::{Catalog, Cut, LATEST, crossing, plan};
-use super::format::{Part, Segment, newer_format};
+use super::catalog::{Catalog, Cut, LATEST, plan};
 use super::objects::Objects;
+use super::route::{ChainReader, Check, Route, scratch_error};
 use crate::api::SlotSet;
 use crate::api::slots::{database_slots, slot, slots_in};
 use crate::client::Client;
@@ -11,13 +11,12 @@ use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Snapshot;
 use crate::kv::dump::export::{ExportPosition, read_batch, read_catalog};
-use crate::kv::dump::replay::{Replay, summarize};
+use crate::kv::dump::replay::Replay;
 use crate::kv::rdb::dump_libraries;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::destination::Contents;
 use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::restore::{RestoreOptions, Restored, has_expired};
-use crate::version::NEWEST_VERSION;
 use indicatif::ProgressBar;
 use std::cmp::Reverse;
 use std::path::Path;
@@ -37,15 +36,6 @@ pub struct Restore<'a> {
     pub reject: fn(&Rejection),
     /// Is called with the contents of each group, before they are written.
     pub prepare: &'a dyn Fn(&Contents) -> Result<()>,
-}
-
-/// The objects that lead to the state of one group.
-struct Route<'a> {
-    cut: Cut<'a>,
-    parts: Vec<(String, Part)>,
-    segments: &'a [Segment],
-    /// The last entry to apply.
-    last: u64,
 }
 
 impl Restore<'_> {
@@ -71,12 +61,21 @@ impl Restore<'_> {
             format_time(complete_until)
         );
         (self.report)(&source);
-        let routes: Vec<Route<'_>> =
-            cuts.into_iter().map(|cut| self.route(cut, time)).collect::<Result<_>>().map_err(unchanged)?;
+        let routes: Vec<Route<'_>> = cuts
+            .into_iter()
+            .map(|cut| Route::find(self.objects, cut, time))
+            .collect::<Result<_>>()
+            .map_err(unchanged)?;
+        let reader = ChainReader {
+            objects: self.objects,
+            catalog: self.catalog,
+            progress: self.progress,
+            report: self.report,
+        };
         // The first group is verified as it is replayed.
         if client.is_some() {
             for route in routes.iter().skip(1) {
-                self.read(route, None).map_err(unchanged)?;
+                reader.read(&route.cut.chain, route.last, || Ok(Check)).map_err(unchanged)?;
             }
         }
 
@@ -85,8 +84,8 @@ impl Restore<'_> {
         loader.iter_mut().for_each(|loader| loader.if_absent = self.options.if_absent);
         let mut restored = Restored::default();
         for route in &routes {
-            let result = Replay::new(self.scratch).map_err(scratch_error).and_then(|mut replay| {
-                self.read(route, Some(&mut replay))?;
+            let replay = reader.read(&route.cut.chain, route.last, || Replay::new(self.scratch));
+            let result = replay.and_then(|mut replay| {
                 self.write(
                     &route.cut,
                     &replay.snapshot().map_err(scratch_error)?,
@@ -128,67 +127,6 @@ impl Restore<'_> {
                 });
             Error::new(code, format!("no chain in {} covers {subject}", self.objects.name)).hint(hint)
         })
-    }
-
-    /// Finds the last entry with a time before the one that reaches `time`.
-    fn route<'a>(&self, cut: Cut<'a>, time: u64) -> Result<Route<'a>> {
-        let chain = cut.chain;
-        if chain.base.version > NEWEST_VERSION {
-            return Err(newer_format());
-        }
-        let mut end = chain.crossing(time);
-        let candidates = &chain.segments[..end.map_or(chain.segments.len(), |end| end.position + 1)];
-        let mut last = cut.min_index;
-        for segment in candidates.iter().rev().filter(|segment| segment.until > 0) {
-            let entries =
-                segment.decode(chain.timeline, &self.objects.get(&segment.path(chain.timeline))?)?.entries;
-            let times = entries.iter().map(|payload| Ok(summarize(payload)?.time.unwrap_or(0)));
-            let mut times = times.collect::<Result<Vec<u64>>>()?;
-            if let Some(found) =
-                end.take().and_then(|end| crossing(end.previous, times.iter().copied(), time))
-            {
-                times.truncate(found.position);
-            }
-            if let Some(position) = times.iter().rposition(|at| *at > 0) {
-                last = last.max(segment.first + position as u64);
-                break;
-            }
-        }
-        let paths = (0..).map(|number| chain.timeline.part_path(chain.base.index, number));
-        let segments = &chain.segments[..chain.segments.partition_point(|segment| segment.first <= last)];
-        Ok(Route { parts: paths.zip(chain.base.parts.iter().copied()).collect(), segments, last, cut })
-    }
-
-    /// Verifies the objects of `route`, and applies them if there is a `replay`.
-    fn read(&self, route: &Route<'_>, mut replay: Option<&mut Replay>) -> Result<()> {
-        let chain = route.cut.chain;
-        let size = chain.base.size() + route.segments.iter().map(|segment| segment.size).sum::<u64>();
-        let verb = if replay.is_some() { "replaying" } else { "checking" };
-        let bar = (self.progress)(&format!("{verb} group {}", chain.timeline.group), size);
-        self.objects.get_each(
-            &route.parts,
-            |(path, part)| (path.clone(), part.size),
-            |(path, part), object| {
-                bar.inc(part.size);
-                match &mut replay {
-                    Some(replay) => replay.load(&part.decode(path, &object)?).map_err(scratch_error),
-                    None => part.verify(path, &object),
-                }
-            },
-        )?;
-        self.objects.get_each(
-            route.segments,
-            |segment| (segment.path(chain.timeline), segment.size),
-            |segment, object| {
-                bar.inc(segment.size);
-                let Some(replay) = &mut replay else { return segment.verify(chain.timeline, &object) };
-                let entries =
-                    (segment.first..=route.last).zip(segment.decode(chain.timeline, &object)?.entries);
-                entries
-                    .filter(|(index, _)| *index > chain.base.index)
-                    .try_for_each(|(_, payload)| replay.apply(&payload).map_err(scratch_error))
-            },
-        )
     }
 
     fn write(
@@ -266,14 +204,5 @@ impl Restore<'_> {
             }
         }
         Ok(())
-    }
-}
-
-/// Replaces the advice of the store, which is meant for a node.
-fn scratch_error(error: Error) -> Error {
-    match error.code() {
-        ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir => error,
-        _ => Error::new(ErrorCode::Io, error.detail())
-            .hint("set TMPDIR to a directory with room for twice the largest group"),
     }
 }

@@ -1,0 +1,165 @@
+//! Finds the objects that lead to a moment of a group, and reads them.
+
+use super::catalog::{Catalog, Chain, Cut, crossing};
+use super::format::newer_format;
+use super::objects::Objects;
+use crate::encoding::text::format_time;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::replay::{Replay, summarize};
+use crate::version::NEWEST_VERSION;
+use indicatif::ProgressBar;
+
+/// The way to the state of one group.
+pub(super) struct Route<'a> {
+    pub cut: Cut<'a>,
+    /// The last entry to apply.
+    pub last: u64,
+}
+
+impl<'a> Route<'a> {
+    pub fn find(objects: &Objects, cut: Cut<'a>, time: u64) -> Result<Route<'a>> {
+        Ok(Route { last: last_before(objects, &cut.chain, time)?.max(cut.min_index), cut })
+    }
+}
+
+/// Returns the last entry of `chain` with a time before the one that reaches `time`, or else the index of its base.
+pub(super) fn last_before(objects: &Objects, chain: &Chain<'_>, time: u64) -> Result<u64> {
+    if chain.base.version > NEWEST_VERSION {
+        return Err(newer_format());
+    }
+    let mut end = chain.crossing(time);
+    let candidates = &chain.segments[..end.map_or(chain.segments.len(), |end| end.position + 1)];
+    for segment in candidates.iter().rev().filter(|segment| segment.until > 0) {
+        let entries = segment.decode(chain.timeline, &objects.get(&segment.path(chain.timeline))?)?.entries;
+        let times = entries.iter().map(|payload| Ok(summarize(payload)?.time.unwrap_or(0)));
+        let mut times = times.collect::<Result<Vec<u64>>>()?;
+        if let Some(found) = end.take().and_then(|end| crossing(end.previous, times.iter().copied(), time)) {
+            times.truncate(found.position);
+        }
+        if let Some(position) = times.iter().rposition(|at| *at > 0) {
+            return Ok(chain.base.index.max(segment.first + position as u64));
+        }
+    }
+    Ok(chain.base.index)
+}
+
+/// Receives the rows of a base, and then the entries after it.
+pub(super) trait Sink {
+    /// Labels the progress bar.
+    const VERB: &str;
+
+    fn load(&mut self, chunk: &[u8]) -> Result<()>;
+
+    fn apply(&mut self, payload: &[u8]) -> Result<()>;
+}
+
+impl Sink for Replay {
+    const VERB: &str = "replaying";
+
+    fn load(&mut self, chunk: &[u8]) -> Result<()> {
+        Replay::load(self, chunk).map_err(scratch_error)
+    }
+
+    fn apply(&mut self, payload: &[u8]) -> Result<()> {
+        Replay::apply(self, payload).map_err(scratch_error)
+    }
+}
+
+/// Discards everything, so that the objects are only verified.
+pub(super) struct Check;
+
+impl Sink for Check {
+    const VERB: &str = "checking";
+
+    fn load(&mut self, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
+    fn apply(&mut self, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct ChainReader<'a> {
+    pub objects: &'a Objects,
+    pub catalog: &'a Catalog,
+    /// Creates a progress bar from a label and a number of bytes.
+    pub progress: fn(&str, u64) -> ProgressBar,
+    /// Prints a line.
+    pub report: fn(&str),
+}
+
+impl ChainReader<'_> {
+    /// Returns a sink from `create` with the state after the entry `last` of `chain`. If its base is damaged, this starts
+    /// over from the older bases that lead to the same entries.
+    pub fn read<S: Sink>(&self, chain: &Chain<'_>, last: u64, create: impl Fn() -> Result<S>) -> Result<S> {
+        let mut older = self.catalog.chains();
+        older.retain(|other| {
+            other.timeline == chain.timeline && other.base.index < chain.base.index && other.last() >= last
+        });
+        let mut chain = *chain;
+        loop {
+            let needed = chain.segments.partition_point(|segment| segment.first <= last);
+            chain.segments = &chain.segments[..needed];
+            let size = chain.base.size() + chain.segments.iter().map(|segment| segment.size).sum::<u64>();
+            let bar = (self.progress)(&format!("{} group {}", S::VERB, chain.timeline.group), size);
+            let mut sink = create().map_err(scratch_error)?;
+            match self.read_base(&chain, &mut sink, &bar) {
+                Ok(()) => return self.read_segments(&chain, last, &mut sink, &bar).map(|()| sink),
+                Err(error) if error.code() == ErrorCode::Corrupt => {
+                    let Some(previous) = older.pop() else { return Err(error) };
+                    chain = previous;
+                    bar.finish_and_clear();
+                    (self.report)(&format!(
+                        "warning: {error}; using the older base of {}, which gives the same result",
+                        format_time(chain.base.time + 1)
+                    ));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn read_base(&self, chain: &Chain<'_>, sink: &mut impl Sink, bar: &ProgressBar) -> Result<()> {
+        let paths = (0..).map(|number| chain.timeline.part_path(chain.base.index, number));
+        let parts: Vec<_> = paths.zip(&chain.base.parts).collect();
+        self.objects.get_each(
+            &parts,
+            |(path, part)| (path.clone(), part.size),
+            |(path, part), object| {
+                bar.inc(part.size);
+                sink.load(&part.decode(path, &object)?)
+            },
+        )
+    }
+
+    fn read_segments(
+        &self,
+        chain: &Chain<'_>,
+        last: u64,
+        sink: &mut impl Sink,
+        bar: &ProgressBar,
+    ) -> Result<()> {
+        self.objects.get_each(
+            chain.segments,
+            |segment| (segment.path(chain.timeline), segment.size),
+            |segment, object| {
+                bar.inc(segment.size);
+                let entries = (segment.first..=last).zip(segment.decode(chain.timeline, &object)?.entries);
+                entries
+                    .filter(|(index, _)| *index > chain.base.index)
+                    .try_for_each(|(_, payload)| sink.apply(&payload))
+            },
+        )
+    }
+}
+
+/// Replaces the advice of the store, which is meant for a node.
+pub(super) fn scratch_error(error: Error) -> Error {
+    match error.code() {
+        ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir => error,
+        _ => Error::new(ErrorCode::Io, error.detail())
+            .hint("set TMPDIR to a directory with room for twice the largest group"),
+    }
+}
