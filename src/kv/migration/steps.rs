@@ -12,7 +12,7 @@ use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
     InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
 };
-use crate::kv::model::{ArchiveHold, DatabaseState, Failure, Reply, WholeUse};
+use crate::kv::model::{DatabaseState, Failure, Reply, WholeUse};
 use crate::kv::txn::Txn;
 use crate::store::keys;
 use crate::store::state::scan_ranges;
@@ -246,8 +246,7 @@ fn import(txn: &mut Txn<'_>, import: &Import) -> Result<(), Failure> {
     if *at == TransferPosition::default() {
         // The archiver may not have found a new group yet.
         if *is_archived && txn.control().archive.is_none() && txn.migrations().active_incoming().is_none() {
-            let is_from_empty = txn.slots().ranges().is_empty();
-            txn.control_mut().archive = Some(ArchiveHold { is_from_empty, ..txn.new_archive_hold() });
+            txn.control_mut().archive = Some(txn.new_archive_hold());
         }
         begin_import(txn, *id, slots);
     }

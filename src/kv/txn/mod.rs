@@ -348,7 +348,12 @@ impl<'a> Txn<'a> {
 
     /// Returns a hold on the entries from this one on.
     pub fn new_archive_hold(&self) -> ArchiveHold {
-        ArchiveHold { released: self.counters().index, since: self.wall_clock(), ..ArchiveHold::default() }
+        ArchiveHold {
+            released: self.counters().index,
+            since: self.wall_clock(),
+            is_from_empty: self.slots().ranges().is_empty() && self.migrations().active_incoming().is_none(),
+            ..ArchiveHold::default()
+        }
     }
 
     /// Returns the number of keys in the slots that the group owns.

@@ -107,13 +107,17 @@ impl Archiver<'_> {
             progress.chain_bytes -= bytes_before;
         }
         stream.advanced.notify_all();
+        self.report_base(timeline, &base);
+        Ok(())
+    }
+
+    pub(super) fn report_base(&self, timeline: TimelineId, base: &Base) {
         let size = format_bytes(base.size());
         (self.settings.report)(&format!(
             "group {}: a chain starts at {} with a base of {size}",
             timeline.group,
             format_time(base.time + 1)
         ));
-        Ok(())
     }
 
     fn copy_rows(&self, timeline: TimelineId, snapshot: &BackupView, parts: &mut Vec<Part>) -> Result<()> {

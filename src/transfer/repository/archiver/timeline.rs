@@ -87,6 +87,7 @@ impl Follower<'_> {
                 ..Base::default()
             };
             self.archiver.persist(&self.subject, || self.archiver.write_manifest(self.timeline, &base))?;
+            self.archiver.report_base(self.timeline, &base);
             progress.base = Some((base.time, 0, base.version));
         }
         *self.stream.progress.lock() = Some(progress);
