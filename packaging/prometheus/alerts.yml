@@ -166,6 +166,14 @@ groups:
           summary: The latest moment that the backup of {{ $labels.job }} can restore is {{ $value | humanizeDuration }} old.
           runbook_url: docs/operations/alerts.md#continuous-backup
 
+      - alert: CatstoreBackupFailing
+        expr: max by (cluster, namespace, job) (catstore_backup_failing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The archiver of {{ $labels.job }} keeps failing.
+          runbook_url: docs/operations/alerts.md#continuous-backup
+
       - alert: CatstoreBackupGap
         expr: max by (cluster, namespace, job) (increase(catstore_backup_gaps_total[1h])) > 0
         labels: {severity: warning}

@@ -96,7 +96,7 @@ pub fn group_status(
         draining: group.draining,
         obstacles: Vec::new(),
         migration: None,
-        archive: size_report.and_then(|report| report.archive),
+        archive: size_report.and_then(|report| report.archive.clone()),
     }
 }
 

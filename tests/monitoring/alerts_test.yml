@@ -229,6 +229,17 @@ tests:
           - {labels: '{alertname="CatstoreBackupStale", job="stopped"}', value: 1}
           - {labels: '{alertname="CatstoreBackupGap", job="running"}', value: 1}
 
+  - name: failing archiver
+    interval: 1m
+    input_series:
+      - {series: 'catstore_backup_failing{job="denied"}', values: 1x20}
+      - {series: 'catstore_backup_failing{job="throttled"}', values: 0x15 1x4}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="CatstoreBackupFailing", job="denied"}', value: 1}
+
   - name: elections
     interval: 1m
     input_series:

@@ -136,7 +136,7 @@ pub struct FailingRequests {
 }
 
 /// How far a continuous backup has got with a group.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveStatus {
     /// Whether any moment can be restored.
     pub is_restorable: bool,
@@ -144,6 +144,8 @@ pub struct ArchiveStatus {
     pub age_ms: u64,
     /// How often changes were lost before they were archived.
     pub gaps: u64,
+    /// What the archiver fails to do, such as deleting expired objects.
+    pub problem: Option<String>,
 }
 
 impl WorkerReport {

@@ -443,8 +443,12 @@ fn upgrade_note(status: &MasterStatus) -> Option<String> {
 /// Describes the continuous backup, if there is one.
 fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     const STALE_MS: u64 = 60_000;
-    let archives =
-        || groups.iter().filter(|group| group.has_slots() && group.keys.is_some()).map(|group| group.archive);
+    let archives = || {
+        groups
+            .iter()
+            .filter(|group| group.has_slots() && group.keys.is_some())
+            .map(|group| group.archive.as_ref())
+    };
     let age_ms = archives().flatten().map(|archive| archive.age_ms).max()?;
     let age = text::format_seconds(age_ms / 1000);
     let mut line = if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
@@ -458,6 +462,9 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
         (age_ms > STALE_MS)
             .then_some("; check `catstore backup --follow`, or end it with `catstore backup --end`"),
     );
+    if let Some(problem) = archives().flatten().find_map(|archive| archive.problem.as_ref()) {
+        line += &format!("\nthe archiver is failing: {}", text::sanitize(problem));
+    }
     Some(line + "\n")
 }
 

@@ -271,7 +271,7 @@ impl StateMachine for Keyspace {
     }
 
     fn archived(&self) -> Option<u64> {
-        self.applied.control.archive.map(|hold| hold.released)
+        self.applied.control.archive.as_ref().map(|hold| hold.released)
     }
 
     fn fork(&mut self) -> Keyspace {

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Makes every replica retain the entries that have not been archived yet, up to a limit. Times are in Unix milliseconds.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHold {
     /// The random ID of the archiver that has the lease, or 0.
     pub archiver: u64,
@@ -15,10 +15,16 @@ pub struct ArchiveHold {
     pub since: u64,
     /// Whether the group had no keys of its own then, and nothing has been released since. It then needs no base.
     pub is_from_empty: bool,
-    /// The latest moment that can be restored.
+    /// The time up to which all changes can be restored.
     pub restorable: Option<u64>,
     /// How often some moments became impossible to restore.
     pub gaps: u64,
+    /// How often a reader has asked the archiver to write what it has.
+    pub flushes: u64,
+    /// The absolute path or the URL of the repository, once the archiver has reported it.
+    pub repository: Option<String>,
+    /// What the archiver fails to do.
+    pub problem: Option<String>,
 }
 
 impl ArchiveHold {

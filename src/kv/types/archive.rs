@@ -9,17 +9,19 @@ use serde::{Deserialize, Serialize};
 
 /// How long after its last renewal an archiver keeps others out, in milliseconds.
 pub const LEASE_MS: u64 = 5000;
+/// The longest text in a hold, in bytes. Every renewal logs it again.
+pub const MAX_REPORT_BYTES: usize = 1024;
 
 /// A command of the archiver with this ID. It replies with an encoded [`HoldReply`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldCommand {
     pub archiver: u64,
     pub action: HoldAction,
 }
 
-/// The first four create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
+/// The first five create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
 /// even if the group is idle.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldAction {
     Renew,
     /// Reports progress. `seen` is the last entry that the archiver has read.
@@ -31,13 +33,20 @@ pub enum HoldAction {
     /// Releases all entries so far, because a new base is going to replace them.
     Restart,
     CountGap,
+    /// Texts of more than [`MAX_REPORT_BYTES`] are left out.
+    Report {
+        repository: String,
+        problem: Option<String>,
+    },
+    /// Asks the archiver to write what it has, even if the group is idle. This needs no lease.
+    Flush,
     /// Gives up the lease.
     Pause,
     /// Removes the hold.
     End,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldReply {
     Done(ArchiveHold),
     /// Another archiver has the lease.
@@ -55,12 +64,13 @@ impl HoldCommand {
 
     fn update(&self, txn: &mut Txn<'_>) -> HoldReply {
         let index = txn.counters().index;
-        let old = txn.control().archive.unwrap_or_else(|| txn.new_archive_hold());
-        if ![0, self.archiver].contains(&old.archiver) && txn.now() < old.renewed + LEASE_MS {
+        let old = txn.control().archive.clone().unwrap_or_else(|| txn.new_archive_hold());
+        let is_taken = ![0, self.archiver].contains(&old.archiver) && txn.now() < old.renewed + LEASE_MS;
+        if is_taken && self.action != HoldAction::Flush {
             return HoldReply::Busy;
         }
-        let renewed = ArchiveHold { archiver: self.archiver, renewed: txn.now(), ..old };
-        let new = match self.action {
+        let renewed = ArchiveHold { archiver: self.archiver, renewed: txn.now(), ..old.clone() };
+        let new = match self.action.clone() {
             HoldAction::Advance { seen, .. } if seen > index => return HoldReply::Diverged,
             HoldAction::Renew => Some(renewed),
             HoldAction::Advance { released, restorable, .. } => Some(ArchiveHold {
@@ -71,10 +81,21 @@ impl HoldCommand {
             }),
             HoldAction::Restart => Some(ArchiveHold { released: index, is_from_empty: false, ..renewed }),
             HoldAction::CountGap => Some(ArchiveHold { gaps: old.gaps + 1, ..renewed }),
-            HoldAction::Pause => txn.control().archive.map(|old| ArchiveHold { archiver: 0, ..old }),
+            HoldAction::Report { repository, problem } => {
+                let fits = |text: &String| text.len() <= MAX_REPORT_BYTES;
+                Some(ArchiveHold {
+                    repository: Some(repository).filter(fits),
+                    problem: problem.filter(fits),
+                    ..renewed
+                })
+            }
+            HoldAction::Flush => {
+                txn.control().archive.clone().map(|old| ArchiveHold { flushes: old.flushes + 1, ..old })
+            }
+            HoldAction::Pause => txn.control().archive.clone().map(|old| ArchiveHold { archiver: 0, ..old }),
             HoldAction::End => None,
         };
-        txn.control_mut().archive = new;
+        txn.control_mut().archive = new.clone();
         HoldReply::Done(new.unwrap_or_default())
     }
 }

@@ -107,9 +107,11 @@ impl KeyspaceCommand {
             }
             Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
-            Self::ArchiveTime => {
-                Ok(txn.control().archive.map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64)))
-            }
+            Self::ArchiveTime => Ok(txn
+                .control()
+                .archive
+                .as_ref()
+                .map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64))),
             Self::Hold(command) => command.execute(txn),
         }
     }

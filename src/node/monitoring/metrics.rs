@@ -365,10 +365,12 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
         let help = "Version assigned to the group's most recent write.";
         gauge(encoder, "catstore_data_version", help, stats.version)?;
     }
-    if let Some(archive) = stats.archive {
+    if let Some(archive) = &stats.archive {
         let help = "Age of the latest moment that the continuous backup can restore.";
         gauge(encoder, "catstore_backup_age_seconds", help, archive.age_ms as f64 / 1000.0)?;
         counter(encoder, "catstore_backup_gaps", "Gaps in the continuous backup.", archive.gaps)?;
+        let help = "Whether the archiver reports a failure.";
+        gauge(encoder, "catstore_backup_failing", help, u64::from(archive.problem.is_some()))?;
     }
 
     let help = "Raft role of this node, given by the role label. Always 1.";

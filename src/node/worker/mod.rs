@@ -276,10 +276,11 @@ impl Worker {
             bytes: counters.bytes,
             unreferenced_bytes: counters.unreferenced_bytes,
             version: counters.version,
-            archive: snapshot.published.control.archive.map(|hold| ArchiveStatus {
+            archive: snapshot.published.control.archive.as_ref().map(|hold| ArchiveStatus {
                 is_restorable: hold.restorable.is_some(),
                 age_ms: hold.age(crate::clock::wall_clock_ms()),
                 gaps: hold.gaps,
+                problem: hold.problem.clone(),
             }),
         }
     }

@@ -109,8 +109,9 @@ function severity({state, slots, databases, voters, critical_domains: domains}) 
   return !slots && !databases || state === 'healthy' && voters.length > 1 && !domains.length ? 'ok' : 'warning';
 }
 
-function backupLine({is_restorable: isRestorable, age_ms: age}) {
+function backupLine({is_restorable: isRestorable, age_ms: age, problem}) {
   const text = isRestorable ? `Backup: restorable up to ${formatSeconds(Math.ceil(age / 1000))} ago` : 'Backup: not restorable yet';
+  if (problem) return html('p', {className: 'warning'}, `${text}; ${problem}`);
   return html('p', {className: isRestorable && age < STALE_BACKUP_MS ? 'muted' : 'warning'}, text);
 }
 

@@ -1,6 +1,6 @@
 //! Takes bases, and schedules the inspections between them.
 
-use super::{Archiver, POLL_INTERVAL, Progress, RETRY_DELAY, SETTINGS, Settings, Stream};
+use super::{Archiver, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
 use crate::api::{BackupView, SlotSet};
 use crate::backoff::Backoff;
 use crate::encoding::text::{format_bytes, format_time};
@@ -38,6 +38,7 @@ impl Archiver<'_> {
                 .cloned()
                 .collect();
             let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
+            let mut outcome = Ok(());
             for (stream, progress) in open() {
                 let is_due = progress.base.is_none_or(|(time, size, version)| {
                     let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
@@ -46,18 +47,24 @@ impl Archiver<'_> {
                         || Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
                         || progress.chain_bytes > MIN_CHAIN_BYTES.max(2 * size)
                 });
-                if is_due && let Err(error) = self.take_base(stream, progress) {
-                    self.handle(&format!("the base of group {}", progress.timeline.group), error);
+                if is_due {
+                    // One group does not keep the others from getting a base.
+                    let taken = self.take_base(stream, progress);
+                    outcome = outcome.and(
+                        taken.map_err(|error| error.context(&format!("group {}", progress.timeline.group))),
+                    );
                 }
             }
+            if self.is_stopping() {
+                return;
+            }
+            self.observe("taking a base", outcome);
+
             if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= inspect_at {
                 let started = Instant::now();
-                if let Err(error) = self.inspect(open().collect(), &mut last_period) {
-                    self.handle("the repository", error);
-                }
-                if let Err(error) = self.repair_settings(&mut recorder.lock()) {
-                    self.handle(SETTINGS, error);
-                }
+                let inspected = self.inspect(open().collect(), &mut last_period);
+                let repaired = self.repair_settings(&mut recorder.lock());
+                self.observe("checking and expiring objects", inspected.and(repaired));
                 let interval =
                     (100 * started.elapsed()).clamp(MIN_INSPECTION_INTERVAL, MAX_INSPECTION_INTERVAL);
                 inspect_at = Instant::now() + interval.min(keep / 4);

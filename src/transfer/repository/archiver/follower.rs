@@ -33,6 +33,9 @@ impl Archiver<'_> {
         };
         // It returns `None` when the archiver stops or the group is gone.
         follower.run(catalog);
+        if !self.is_stopping() {
+            self.resolve(&follower.subject);
+        }
         stream.has_ended.store(true, Ordering::Relaxed);
         stream.advanced.notify_all();
     }
@@ -64,7 +67,10 @@ impl Follower<'_> {
             let read =
                 fault.map_or_else(|| self.reader.read(self.archiver.settings.client, &group), Read::Broken);
             let bytes = match read {
-                Read::Entries(entries) => self.add(entries),
+                Read::Entries(entries) => {
+                    self.archiver.resolve(&self.subject);
+                    self.add(entries)
+                }
                 Read::Broken(reason) => {
                     self.write_segment()?;
                     self.begin_timeline(Some(reason))?;
@@ -72,7 +78,7 @@ impl Follower<'_> {
                 }
                 Read::Unavailable(_) if group.members.is_empty() => 0,
                 Read::Unavailable(error) => {
-                    self.archiver.handle(&self.subject, error);
+                    self.archiver.record_problem(&self.subject, &error);
                     0
                 }
             };

@@ -1,13 +1,16 @@
 //! Renews the hold of a group.
 
 use super::{Archiver, RENEWAL_INTERVAL, Stream};
+use crate::api::SlotSet;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
 use crate::kv::dump::replay::ArchiveRequest;
-use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply};
+use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, MAX_REPORT_BYTES};
 use crate::transfer::repository::log_reader::{self, ROLLED_BACK};
 use std::sync::atomic::Ordering;
+
+const FLUSH: HoldCommand = HoldCommand { archiver: 0, action: HoldAction::Flush };
 
 /// Returns `None` if the group has diverged.
 pub(super) fn send(client: &Client, group: u32, command: HoldCommand) -> Result<Option<ArchiveHold>> {
@@ -23,6 +26,32 @@ pub(super) fn send(client: &Client, group: u32, command: HoldCommand) -> Result<
     }
 }
 
+/// Asks the archiver to write what it has of the groups that own any of `slots`.
+pub fn flush(client: &Client, slots: &SlotSet) -> Result<()> {
+    let view = client.cached_view();
+    for group in view.groups.iter().filter(|group| view.slots.slots_of(group.group).overlaps(slots)) {
+        send(client, group.group, FLUSH)?;
+    }
+    Ok(())
+}
+
+/// Returns the absolute path or the URL of the repository that the cluster is archived to.
+///
+/// # Errors
+///
+/// Fails if a group is unavailable, and no other one knows the repository.
+pub fn repository_of(client: &Client) -> Result<Option<String>> {
+    let mut outcome = Ok(None);
+    for group in client.cached_view().groups.iter().filter(|group| !group.members.is_empty()) {
+        match send(client, group.group, FLUSH) {
+            Ok(Some(ArchiveHold { repository: Some(repository), .. })) => return Ok(Some(repository)),
+            Ok(_) => {}
+            Err(error) => outcome = Err(error),
+        }
+    }
+    outcome
+}
+
 impl Archiver<'_> {
     pub(super) fn send(&self, group: u32, action: HoldAction) -> Result<Option<ArchiveHold>> {
         match send(self.settings.client, group, HoldCommand { archiver: self.id, action }) {
@@ -34,6 +63,8 @@ impl Archiver<'_> {
     }
 
     pub(super) fn renew(&self, group: u32, stream: &Stream) {
+        let subject = format!("the lease of group {group}");
+        let mut flushes = 0;
         while !stream.has_ended.load(Ordering::Relaxed) && !self.group(group).members.is_empty() {
             let progress = *stream.progress.lock();
             // The last archived entry is retained, so that it can be compared after a restart.
@@ -42,18 +73,42 @@ impl Archiver<'_> {
                 released: progress.archived.saturating_sub(1),
                 restorable: progress.base.filter(|(time, ..)| *time < progress.until).map(|_| progress.until),
             });
-            match self.send(group, action) {
-                Ok(Some(_)) => {}
-                Ok(None) => {
+            match self.observe(&subject, self.send(group, action)) {
+                Some(Some(hold)) => {
+                    if std::mem::replace(&mut flushes, hold.flushes) != hold.flushes {
+                        stream.is_awaited.store(true, Ordering::Relaxed);
+                    }
+                    self.observe(&subject, self.publish(group, &hold));
+                }
+                Some(None) => {
                     progress.iter().for_each(|progress| stream.break_off(progress.timeline, ROLLED_BACK))
                 }
-                Err(error) => self.handle(&format!("group {group}"), error),
+                None => {}
             }
             stream.advanced.wait_for(&mut stream.progress.lock(), RENEWAL_INTERVAL);
         }
-        if self.failure.lock().is_none() && !self.group(group).members.is_empty() {
-            // The lease would also expire.
-            let _ = self.send(group, HoldAction::Pause);
+        self.resolve(&subject);
+
+        let is_displaced =
+            self.failure.lock().as_ref().is_some_and(|error| error.code() == ErrorCode::Conflict);
+        if is_displaced || self.group(group).members.is_empty() {
+            return;
         }
+        // The status keeps the reason for a failure. The lease would also expire.
+        let _ =
+            self.publish(group, &ArchiveHold::default()).and_then(|()| self.send(group, HoldAction::Pause));
+    }
+
+    /// Tells the group where the repository is and what is failing, unless its `hold` says so already.
+    fn publish(&self, group: u32, hold: &ArchiveHold) -> Result<()> {
+        let repository = self.settings.objects.absolute_name();
+        let mut problem = self.problem();
+        if let Some(text) = &mut problem {
+            text.truncate(text.floor_char_boundary(MAX_REPORT_BYTES));
+        }
+        if hold.repository.as_ref() != Some(&repository) || hold.problem != problem {
+            self.send(group, HoldAction::Report { repository, problem })?;
+        }
+        Ok(())
     }
 }

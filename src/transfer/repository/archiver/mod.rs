@@ -12,6 +12,7 @@ mod inspect;
 mod start;
 mod timeline;
 
+pub use hold::{flush, repository_of};
 pub use start::{archive, end};
 
 use super::catalog::Catalog;
@@ -81,6 +82,8 @@ struct Stream {
     progress: Mutex<Option<Progress>>,
     advanced: Condvar,
     has_ended: AtomicBool,
+    /// Asks for a segment, even if the group is idle.
+    is_awaited: AtomicBool,
     /// How many bytes of the last base were written or about to be, if it found no room.
     rejected_base_bytes: AtomicU64,
 }
@@ -105,6 +108,8 @@ struct Archiver<'a> {
     has_counted_gap: AtomicBool,
     streams: Mutex<BTreeMap<u32, Arc<Stream>>>,
     failure: Mutex<Option<Error>>,
+    /// The subjects whose last attempt has failed, with its error.
+    problems: Mutex<BTreeMap<String, String>>,
     /// When the problems with each subject were last reported.
     reported: Mutex<BTreeMap<String, Instant>>,
     share: Share,
@@ -131,18 +136,16 @@ impl Archiver<'_> {
             scope.spawn(|| {
                 while !self.is_stopping() {
                     self.pause(POLL_INTERVAL);
-                    if let Err(error) = self.record_settings(&mut recorder.lock()) {
-                        self.handle(SETTINGS, error);
-                    }
+                    self.observe(SETTINGS, self.record_settings(&mut recorder.lock()));
                 }
             });
             while !self.is_stopping() {
-                match self.settings.client.cluster() {
-                    Ok(view) if view.cluster != self.cluster => self.fail(Error::new(
+                match self.observe("the cluster", self.settings.client.cluster()) {
+                    Some(view) if view.cluster != self.cluster => self.fail(Error::new(
                         ErrorCode::Conflict,
                         "another cluster has taken the place of this one",
                     )),
-                    Ok(view) => {
+                    Some(view) => {
                         self.share.refresh(self.settings.objects, self.settings.client);
                         let is_archived =
                             |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
@@ -162,7 +165,7 @@ impl Archiver<'_> {
                             });
                         }
                     }
-                    Err(error) => self.handle("the cluster", error),
+                    None => {}
                 }
                 self.pause(RETRY_DELAY);
             }
@@ -190,8 +193,22 @@ impl Archiver<'_> {
         self.settings.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Stops the archiver if waiting cannot help, and otherwise reports `error` from time to time.
-    fn handle(&self, subject: &str, error: Error) {
+    /// Records how an attempt has ended. An error shows in the status until `subject` succeeds, and is printed from time to
+    /// time. It stops the archiver if waiting cannot help.
+    fn observe<T>(&self, subject: &str, result: Result<T>) -> Option<T> {
+        match &result {
+            Ok(_) => self.resolve(subject),
+            Err(error) => self.record_problem(subject, error),
+        }
+        result.ok()
+    }
+
+    fn resolve(&self, subject: &str) {
+        self.problems.lock().remove(subject);
+    }
+
+    fn record_problem(&self, subject: &str, error: &Error) {
+        self.problems.lock().insert(subject.to_owned(), error.to_string());
         if matches!(
             error.code(),
             ErrorCode::Conflict
@@ -199,7 +216,7 @@ impl Archiver<'_> {
                 | ErrorCode::Forbidden
                 | ErrorCode::IncompatibleDataDir
         ) {
-            return self.fail(error);
+            return self.fail(error.clone());
         }
         let mut reported = self.reported.lock();
         if !self.is_stopping() && reported.get(subject).is_none_or(|at| at.elapsed() > REPORT_INTERVAL) {
@@ -208,12 +225,18 @@ impl Archiver<'_> {
         }
     }
 
+    /// Describes one of the things that are failing.
+    fn problem(&self) -> Option<String> {
+        let problems = self.problems.lock();
+        let first = problems.first_key_value().map(|(subject, error)| format!("{subject}: {error}"));
+        self.settings.objects.trouble().or(first)
+    }
+
     /// Repeats `attempt` until it succeeds. Returns `None` if the archiver stops first.
     fn persist<T>(&self, subject: &str, mut attempt: impl FnMut() -> Result<T>) -> Option<T> {
         loop {
-            match attempt() {
-                Ok(value) => return Some(value),
-                Err(error) => self.handle(subject, error),
+            if let Some(value) = self.observe(subject, attempt()) {
+                return Some(value);
             }
             self.pause(RETRY_DELAY);
             if self.is_stopping() {

@@ -36,6 +36,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         streams: Mutex::default(),
         failure: Mutex::default(),
         reported: Mutex::default(),
+        problems: Mutex::default(),
         share: Share::default(),
     };
     // Nothing is written by a second archiver, and nothing is held for one that cannot write.
@@ -66,7 +67,8 @@ pub fn end(client: &Client) -> Result<()> {
 /// Executes `command`, after waiting for the lease of an archiver that has been killed.
 fn take_lease(client: &Client, group: u32, command: HoldCommand) -> Result<()> {
     let backoff = Backoff::up_to(POLL_INTERVAL).within(Duration::from_millis(LEASE_MS) + RENEWAL_INTERVAL);
-    backoff.retry(|error| error.code() == ErrorCode::Conflict, || send(client, group, command).map(drop))
+    backoff
+        .retry(|error| error.code() == ErrorCode::Conflict, || send(client, group, command.clone()).map(drop))
 }
 
 impl Archiver<'_> {

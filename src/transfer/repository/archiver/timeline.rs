@@ -60,7 +60,7 @@ impl Follower<'_> {
         if archiver.group(group).members.is_empty() {
             return None;
         }
-        let send = |action| archiver.persist(subject, || archiver.send(group, action))?;
+        let send = |action: HoldAction| archiver.persist(subject, || archiver.send(group, action.clone()))?;
         if let Some(reason) = gap {
             let after = until.map(|until| format!(" after {}", format_time(until))).unwrap_or_default();
             (archiver.settings.report)(&format!(

@@ -90,6 +90,12 @@ impl Objects {
         Ok(Objects { name, store, runtime, directory })
     }
 
+    /// Returns the location in a form that does not depend on the working directory.
+    pub(super) fn absolute_name(&self) -> String {
+        let absolute = self.directory().and_then(|directory| std::path::absolute(directory).ok());
+        absolute.map_or_else(|| self.name.clone(), |path| path.to_string_lossy().into_owned())
+    }
+
     /// Returns the location, unless it is a bucket.
     pub(super) fn directory(&self) -> Option<&Path> {
         self.directory.as_deref()
