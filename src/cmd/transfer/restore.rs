@@ -12,8 +12,9 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::archive::ArchiveReader;
 use crate::transfer::destination::Contents;
 use crate::transfer::loader::Rejection;
-use crate::transfer::repository::catalog::{Catalog, LATEST};
+use crate::transfer::repository::catalog::LATEST;
 use crate::transfer::repository::objects::Objects;
+use crate::transfer::repository::recent::read_catalog;
 use crate::transfer::repository::restore::Restore;
 use crate::transfer::restore::{RestoreOptions, Restored, restore, verify};
 use indicatif::ProgressBar;
@@ -23,12 +24,8 @@ use std::fs::File;
 use std::io::{self, BufReader};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
-
-/// How long after a moment it is worth waiting for it to be archived, in milliseconds.
-const ARCHIVING_DELAY_MS: u64 = 10_000;
 
 /// Arguments of `catstore restore`.
 #[derive(Debug, clap::Args)]
@@ -163,16 +160,8 @@ impl Args {
                 .hint("set TMPDIR to a directory with room for one group")
         })?;
         signals::remove_on_signal(scratch.path())?;
-        let mut catalog = read_catalog(objects)?;
-        let is_on_its_way = |catalog: &Catalog, at: u64| {
-            let periods = catalog.periods(&SlotSet::all());
-            wall_clock_ms().abs_diff(at) < ARCHIVING_DELAY_MS
-                && periods.last().is_some_and(|period| *period.end() < at)
-        };
-        while self.at.is_some_and(|at| is_on_its_way(&catalog, at)) {
-            std::thread::sleep(Duration::from_millis(ARCHIVING_DELAY_MS / 10));
-            catalog = read_catalog(objects)?;
-        }
+        let catalog =
+            read_catalog(objects, client, self.at, &SlotSet::all(), |line| output::eprint_line(line))?;
         let saved = match catalog.read_settings(objects, self.at.unwrap_or(LATEST)) {
             Err(error) if error.code() == ErrorCode::Corrupt => {
                 if !self.yes {
@@ -323,15 +312,8 @@ fn open_archive(path: Option<&Path>, name: &str) -> Result<(ArchiveReader<'stati
     Ok((archive, bar))
 }
 
-fn read_catalog(objects: &Objects) -> Result<Catalog> {
-    Some(Catalog::read(objects)?).filter(|catalog| catalog.cluster.is_some()).ok_or_else(|| {
-        Error::new(ErrorCode::Usage, format!("{} holds no repository", objects.name))
-            .hint("give the location that `catstore backup --follow` writes to")
-    })
-}
-
 fn list(objects: &Objects) -> Result<()> {
-    let catalog = read_catalog(objects)?;
+    let catalog = read_catalog(objects, None, None, &SlotSet::all(), |_| {})?;
     let periods = catalog.periods(&SlotSet::all());
     let rows = periods.iter().map(|period| {
         format!("{}\t{}", text::format_time(*period.start()), text::format_time(*period.end()))

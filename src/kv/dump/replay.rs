@@ -48,6 +48,8 @@ pub struct EntrySummary {
     pub time: Option<u64>,
     /// The ID of the migration that changes the group's slots, and the slots afterwards.
     pub handover: Option<(u64, SlotSet)>,
+    /// Whether it changes keys, libraries or slots, as opposed to the bookkeeping of the group.
+    pub has_changes: bool,
 }
 
 fn items(payload: &[u8]) -> Result<impl Iterator<Item = Result<EntryItem<'_>>>> {
@@ -61,7 +63,9 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
     let mut summary = EntrySummary::default();
     let mut handed_over = None;
     for item in items(payload)? {
-        match item? {
+        let item = item?;
+        summary.has_changes = summary.has_changes || is_change(&item);
+        match item {
             EntryItem::Instruction(
                 Instruction::Acquired { migration, .. } | Instruction::Released { migration, .. },
             ) => {
@@ -77,6 +81,18 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
         }
     }
     Ok(summary)
+}
+
+fn is_change(item: &EntryItem<'_>) -> bool {
+    match item {
+        EntryItem::Write { row, .. } => {
+            // Sessions migrate too, but no backup restores them.
+            let is_data = |kind: &keys::RowKind| kind.migrates && kind.slot != keys::SlotSource::Value;
+            *row == keys::SLOTS_ROW || keys::kind_of(row).is_none_or(is_data)
+        }
+        EntryItem::Instruction(instruction) => *instruction == Instruction::Clear,
+        EntryItem::Transaction => false,
+    }
 }
 
 /// Checks a chunk of rows. Returns the row after which the next chunk starts, if there is one.

@@ -15,7 +15,7 @@ use std::ops::RangeInclusive;
 
 /// Stands for the end of each group's last chain.
 pub const LATEST: u64 = u64::MAX;
-/// While a clock runs normally, consecutive segments are closer than this, in milliseconds.
+/// While a clock runs normally, the segments of a busy group are closer than this, in milliseconds.
 pub(super) const MAX_CLOCK_STEP_MS: u64 = 5000;
 
 /// An entry in which a group acquires or releases slots.
@@ -33,10 +33,12 @@ struct Handover {
 pub(super) struct Timeline {
     /// In log order. An archiver that has been replaced may have added a segment that nothing follows.
     pub segments: Vec<Segment>,
+    /// The last segments, if they have overtaken an upload that has not finished, and perhaps never will.
+    premature: Vec<Segment>,
     /// Oldest first.
     bases: Vec<Base>,
     handovers: Vec<Handover>,
-    /// The last entry of any segment, even of a damaged one.
+    /// The last entry that has been archived, even if its segment is damaged.
     last: u64,
     /// The paths and the sizes of the objects in the directory of each base, by its index.
     base_objects: BTreeMap<u64, BTreeMap<String, u64>>,
@@ -144,6 +146,7 @@ impl Catalog {
             catalog.cluster = Some(cluster);
         }
         for (id, timeline) in &mut catalog.timelines {
+            timeline.set_aside_premature();
             timeline.read_details(*id, objects, &mut catalog.problems)?;
         }
         catalog.link();
@@ -159,7 +162,6 @@ impl Catalog {
             }
             None => timeline.segments.extend(Segment::parse(name, size)),
         }
-        timeline.last = timeline.last.max(timeline.segments.last().map_or(0, |segment| segment.last));
         self.size += size;
     }
 
@@ -271,6 +273,7 @@ impl Catalog {
                 timeline
                     .segments
                     .iter()
+                    .chain(&timeline.premature)
                     .filter(|segment| segment.last <= first_needed)
                     .map(|segment| segment.path(*id)),
             );
@@ -280,6 +283,28 @@ impl Catalog {
 }
 
 impl Timeline {
+    /// Uploads finish in any order, so a hole at the end is damage only if some segment says that it had been filled.
+    fn set_aside_premature(&mut self) {
+        self.segments.sort_by_key(|segment| segment.last);
+        let settled = self.segments.iter().map(Segment::settled).max().unwrap_or(0);
+        // The segments before it may have expired.
+        let oldest_base = self.base_objects.keys().next().copied().unwrap_or(0);
+        while let Some((last, earlier)) = self.segments.split_last() {
+            let start = last.settled().max(oldest_base);
+            let mut first = last;
+            for segment in earlier.iter().rev().take_while(|segment| segment.last > start) {
+                if segment.last + 1 == first.first && segment.hash == first.previous {
+                    first = segment;
+                }
+            }
+            if first.first <= start.saturating_add(1) {
+                break;
+            }
+            self.premature.extend(self.segments.pop());
+        }
+        self.last = settled.max(self.segments.last().map_or(0, |segment| segment.last));
+    }
+
     /// A damaged object is recorded in `problems`, and then counts as missing.
     fn read_details(&mut self, id: TimelineId, objects: &Objects, problems: &mut Vec<Error>) -> Result<()> {
         let mut tolerate = |result: Result<()>| match result {
@@ -421,6 +446,7 @@ mod tests {
             until: 100 * number + 100,
             previous: number,
             hash: number + 1,
+            pending: 0,
             has_handover: false,
             size: 1,
         };
@@ -455,6 +481,21 @@ mod tests {
         let catalog = catalog([(SOURCE, timeline)]);
         assert_eq!(catalog.periods(&SlotSet::all()), [51..=200, 451..=600]);
         assert_eq!(catalog.problems.len(), 1);
+    }
+
+    #[test]
+    fn hole_at_the_end_is_damage_only_if_its_upload_had_finished() {
+        // The entries 21 to 30 are missing.
+        for (pending, is_whole) in [([10, 20], true), ([20, 30], true), ([10, 10], false), ([0, 0], false)] {
+            let mut timeline = timeline([0, 1, 3, 4], &[(5, SlotSet::all())]);
+            timeline.segments[2].pending = pending[0];
+            timeline.segments[3].pending = pending[1];
+            timeline.set_aside_premature();
+            let catalog = catalog([(SOURCE, timeline)]);
+            assert_eq!(catalog.periods(&SlotSet::all()), [51..=200]);
+            assert_eq!(catalog.ends_with(&catalog.chains()[0]), is_whole);
+            assert_eq!(catalog.problems.is_empty(), is_whole);
+        }
     }
 
     #[test]

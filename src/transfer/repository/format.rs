@@ -100,6 +100,8 @@ pub(super) struct Segment {
     pub until: u64,
     pub previous: u64,
     pub hash: u64,
+    /// How many of the entries before it were still being uploaded when its own upload began.
+    pub pending: u64,
     /// Whether the group's slots change in it.
     pub has_handover: bool,
     pub size: u64,
@@ -115,8 +117,9 @@ pub(super) struct SegmentContents {
 impl Segment {
     pub fn parse(name: &str, size: u64) -> Option<Segment> {
         let stem = name.strip_suffix(HANDOVER_SUFFIX);
-        let [first, last, until, previous, hash] =
-            stem.unwrap_or(name).split('-').collect::<Vec<_>>().try_into().ok()?;
+        let name = stem.unwrap_or(name);
+        let (name, pending) = name.split_once('_').unwrap_or((name, "0"));
+        let [first, last, until, previous, hash] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
         let [first, last, until] =
             [first, last, until].map(|digits| digits.parse::<i64>().ok().map(i64::unsigned_abs));
         let [previous, hash] = [previous, hash].map(|digits| u64::from_str_radix(digits, 16).ok());
@@ -127,16 +130,23 @@ impl Segment {
             until: until?,
             previous: previous?,
             hash: hash?,
+            pending: pending.parse().ok()?,
             has_handover,
             size,
         };
-        Some(segment).filter(|segment| (1..=segment.last).contains(&segment.first))
+        Some(segment).filter(|segment| segment.pending < segment.first && segment.first <= segment.last)
+    }
+
+    /// Returns the last entry that was known to be in the repository when its upload began.
+    pub fn settled(&self) -> u64 {
+        self.first - 1 - self.pending
     }
 
     pub fn path(&self, timeline: TimelineId) -> String {
         let Segment { first, last, until, previous, hash, .. } = self;
+        let pending = if self.pending > 0 { format!("_{}", self.pending) } else { String::new() };
         let suffix = if self.has_handover { HANDOVER_SUFFIX } else { "" };
-        format!("{timeline}/log/{first:012}-{last:012}-{until}-{previous:016x}-{hash:016x}{suffix}")
+        format!("{timeline}/log/{first:012}-{last:012}-{until}-{previous:016x}-{hash:016x}{pending}{suffix}")
     }
 
     /// Returns the object for `contents`, and sets the hash and the size.

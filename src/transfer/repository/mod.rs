@@ -10,7 +10,7 @@
 //! databases/NUMBER-TIME-CLUSTER.json
 //! group-0/000001-CLUSTER/base-INDEX/000000
 //! group-0/000001-CLUSTER/base-INDEX/manifest.json
-//! group-0/000001-CLUSTER/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[.handover]
+//! group-0/000001-CLUSTER/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[_PENDING][.handover]
 //! ```
 //!
 //! No object is ever changed. The names alone tell which segments a moment needs. See [`catalog`].
@@ -20,6 +20,7 @@ pub mod catalog;
 mod format;
 mod log_reader;
 pub mod objects;
+pub mod recent;
 pub mod restore;
 mod route;
 mod settings;

@@ -1,5 +1,6 @@
 //! Takes bases, and schedules the inspections between them.
 
+use super::uploads::Uploads;
 use super::{Archiver, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
 use crate::api::{BackupView, SlotSet};
 use crate::backoff::Backoff;
@@ -22,12 +23,15 @@ const MAX_BASE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Inspections take at most a hundredth of the time, within these intervals.
 const MIN_INSPECTION_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_INSPECTION_INTERVAL: Duration = Duration::from_secs(3600);
+/// The interval for a bucket to which no data has been written since the last one.
+const IDLE_INSPECTION_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 
 impl Archiver<'_> {
     /// Takes the bases that are due, and inspects the repository from time to time.
     pub(super) fn maintain(&self, initial: &Catalog, recorder: &Mutex<Recorder>) {
         let keep = self.settings.keep;
         let mut inspect_at = Instant::now();
+        let mut idle_inspect_at = inspect_at;
         let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
         while !self.is_stopping() {
             let streams: Vec<_> = self
@@ -42,9 +46,11 @@ impl Archiver<'_> {
             for (stream, progress) in open() {
                 let is_due = progress.base.is_none_or(|(time, size, version)| {
                     let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
+                    // An idle group needs a base only so that its segments can expire.
+                    let max_age = if progress.changed_at >= time { keep.min(MAX_BASE_AGE) } else { keep };
                     is_set_back
                         || version < self.cluster_version()
-                        || Duration::from_millis(progress.until.saturating_sub(time)) > keep.min(MAX_BASE_AGE)
+                        || Duration::from_millis(progress.until.saturating_sub(time)) > max_age
                         || progress.chain_bytes > MIN_CHAIN_BYTES.max(2 * size)
                 });
                 if is_due {
@@ -60,14 +66,20 @@ impl Archiver<'_> {
             }
             self.observe("taking a base", outcome);
 
-            if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= inspect_at {
+            let is_idle = self.settings.objects.is_remote() && !self.needs_inspection.load(Ordering::Relaxed);
+            let due_at = if is_idle { idle_inspect_at } else { inspect_at };
+            if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= due_at {
+                self.needs_inspection.store(false, Ordering::Relaxed);
                 let started = Instant::now();
                 let inspected = self.inspect(open().collect(), &mut last_period);
                 let repaired = self.repair_settings(&mut recorder.lock());
-                self.observe("checking and expiring objects", inspected.and(repaired));
+                if self.observe("checking and expiring objects", inspected.and(repaired)).is_none() {
+                    self.needs_inspection.store(true, Ordering::Relaxed);
+                }
                 let interval =
                     (100 * started.elapsed()).clamp(MIN_INSPECTION_INTERVAL, MAX_INSPECTION_INTERVAL);
                 inspect_at = Instant::now() + interval.min(keep / 4);
+                idle_inspect_at = Instant::now() + IDLE_INSPECTION_INTERVAL.min(keep / 4);
             }
             self.pause(POLL_INTERVAL);
         }
@@ -80,6 +92,7 @@ impl Archiver<'_> {
             self.settings.keep,
             stream.rejected_base_bytes.load(Ordering::Relaxed),
         )?;
+        self.needs_inspection.store(true, Ordering::Relaxed);
         let snapshot = client.begin_backup(timeline.group)?;
         let mut base = Base {
             index: snapshot.index,
@@ -97,6 +110,7 @@ impl Archiver<'_> {
         let is_confirmed = || match *stream.progress.lock() {
             Some(progress) if progress.timeline == timeline && snapshot.incarnation == incarnation => {
                 let is_followed = progress.archived > base.index;
+                stream.is_awaited.fetch_or(!is_followed, Ordering::Relaxed);
                 (is_followed || stream.has_ended.load(Ordering::Relaxed)).then_some(is_followed)
             }
             _ => Some(false),
@@ -132,26 +146,33 @@ impl Archiver<'_> {
         let bar = progress(&format!("base of group {}", timeline.group), snapshot.bytes);
         // The leader keeps its snapshot for a minute.
         let patience = || Backoff::up_to(RETRY_DELAY).within(ROWS_TIMEOUT / 2);
-        let mut next = Some(Vec::new());
-        while let Some(after) = next {
-            if self.is_stopping() {
-                return Err(Error::new(ErrorCode::Closed, "the archiver is stopping"));
+        std::thread::scope(|scope| {
+            let mut uploads = Uploads::<Result<()>>::new(scope, self);
+            let mut next = Some(Vec::new());
+            while let Some(after) = next {
+                if self.is_stopping() {
+                    return Err(Error::new(ErrorCode::Closed, "the archiver is stopping"));
+                }
+                let request = log_reader::encode(&ArchiveRequest::ReadRows {
+                    backup: snapshot.id,
+                    after: after.into(),
+                });
+                let is_busy =
+                    |error: &Error| matches!(error.code(), ErrorCode::Repairing | ErrorCode::Overloaded);
+                let chunk = patience()
+                    .retry(is_busy, || client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT))?;
+                next = replay::next_chunk(&chunk)?;
+                let path = timeline.part_path(snapshot.index, parts.len());
+                let (part, object) = Part::encode(&path, &chunk);
+                while let Some(result) = uploads.make_room() {
+                    result?;
+                }
+                parts.push(part);
+                uploads.start(part.size, move || self.put(&path, &object));
+                bar.inc(chunk.len() as u64);
             }
-            let request =
-                log_reader::encode(&ArchiveRequest::ReadRows { backup: snapshot.id, after: after.into() });
-            let is_busy =
-                |error: &Error| matches!(error.code(), ErrorCode::Repairing | ErrorCode::Overloaded);
-            let chunk =
-                patience().retry(is_busy, || client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT))?;
-            next = replay::next_chunk(&chunk)?;
-            let path = timeline.part_path(snapshot.index, parts.len());
-            let (part, object) = Part::encode(&path, &chunk);
-            parts.push(part);
-            let may_pass = |error: &Error| error.code() != ErrorCode::DiskFull && !self.is_stopping();
-            patience().retry(may_pass, || self.put(&path, &object))?;
-            bar.inc(chunk.len() as u64);
-        }
-        Ok(())
+            std::iter::from_fn(|| uploads.wait()).collect()
+        })
     }
 
     pub(super) fn write_manifest(&self, timeline: TimelineId, base: &Base) -> Result<()> {

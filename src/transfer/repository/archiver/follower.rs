@@ -1,18 +1,18 @@
 //! Copies the log of a group into segments.
 
-use super::{Archiver, POLL_INTERVAL, Stream};
+use super::batch::Batcher;
+use super::uploads::Uploads;
+use super::{Archiver, POLL_INTERVAL, Stream, idle_interval};
 use crate::encoding::codec::Blob;
 use crate::error::Error;
 use crate::kv::dump::replay;
 use crate::transfer::repository::catalog::Catalog;
 use crate::transfer::repository::format::{self, Segment, SegmentContents, TimelineId};
 use crate::transfer::repository::log_reader::{LogReader, Read};
+use crate::transfer::repository::objects::STOP_GRACE;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-/// A segment is written after this long, or at this size.
-const SEGMENT_INTERVAL: Duration = Duration::from_secs(2);
-const SEGMENT_BYTES: usize = 8 << 20;
 /// A read of this many bytes is followed by the next at once.
 const BACKLOG_BYTES: usize = 1 << 20;
 
@@ -29,7 +29,6 @@ impl Archiver<'_> {
             }),
             reader: LogReader::after(0, 0, None),
             previous: 0,
-            entries: Vec::new(),
         };
         // It returns `None` when the archiver stops or the group is gone.
         follower.run(catalog);
@@ -50,97 +49,167 @@ pub(super) struct Follower<'a> {
     pub reader: LogReader,
     /// The hash of the last segment.
     pub previous: u64,
-    /// The entries that were read after it.
-    entries: Vec<Blob>,
 }
 
-impl Follower<'_> {
+/// Each upload returns its segment, or `None` if the archiver has stopped first.
+type SegmentUploads<'scope, 'env> = Uploads<'scope, 'env, Option<Segment>>;
+
+impl<'a> Follower<'a> {
     fn run(&mut self, catalog: &Catalog) -> Option<()> {
         if !self.resume(catalog)? {
             self.begin_timeline(None)?;
         }
-        let mut written_at = Instant::now();
+        let archiver = self.archiver;
         loop {
-            let is_stopping = self.archiver.is_stopping();
-            let group = self.archiver.group(self.timeline.group);
+            let reason = std::thread::scope(|scope| self.copy(&mut Uploads::new(scope, archiver)))?;
+            self.begin_timeline(Some(reason))?;
+        }
+    }
+
+    /// Copies entries until the timeline ends, and returns why it has.
+    fn copy<'scope>(&mut self, uploads: &mut SegmentUploads<'scope, '_>) -> Option<&'static str>
+    where
+        'a: 'scope,
+    {
+        let archiver = self.archiver;
+        // Bases and expiry go by the times of segments.
+        let idle_interval = idle_interval(archiver.settings.objects).min(archiver.settings.keep / 4);
+        let mut batcher = Batcher::new(idle_interval, Instant::now());
+        let mut stopped_at = None;
+        // One short read does not prove that the log has ended, because the next entry may be too large for its page.
+        let mut short_reads = 0;
+        loop {
+            if archiver.is_stopping() {
+                stopped_at.get_or_insert_with(Instant::now);
+            }
+            let group = archiver.group(self.timeline.group);
             let fault = self.stream.progress.lock().and_then(|progress| progress.fault);
-            let read =
-                fault.map_or_else(|| self.reader.read(self.archiver.settings.client, &group), Read::Broken);
-            let bytes = match read {
-                Read::Entries(entries) => {
-                    self.archiver.resolve(&self.subject);
-                    self.add(entries)
-                }
-                Read::Broken(reason) => {
-                    self.write_segment()?;
-                    self.begin_timeline(Some(reason))?;
-                    continue;
-                }
-                Read::Unavailable(_) if group.members.is_empty() => 0,
-                Read::Unavailable(error) => {
-                    self.archiver.record_problem(&self.subject, &error);
-                    0
-                }
+            let read = fault.map_or_else(|| self.reader.read(archiver.settings.client, &group), Read::Broken);
+            let entries = match read {
+                Read::Entries(entries) => Ok(entries),
+                Read::Broken(reason) => return self.finish(&mut batcher, uploads).map(|()| reason),
+                Read::Unavailable(_) if group.members.is_empty() => Ok(Vec::new()),
+                Read::Unavailable(error) => Err(error),
             };
-            if is_stopping && bytes < BACKLOG_BYTES || group.members.is_empty() && bytes == 0 {
-                return self.write_segment();
+            let entries = archiver.observe(&self.subject, entries);
+            let is_available = entries.is_some();
+            let bytes = self.add(&mut batcher, entries.unwrap_or_default())?;
+
+            let is_short = is_available && bytes < BACKLOG_BYTES;
+            short_reads = if is_short && stopped_at.is_some() { short_reads + 1 } else { 0 };
+            let is_complete = short_reads == 2 || group.members.is_empty() && bytes == 0;
+            if is_complete || stopped_at.is_some_and(|at| !is_available || at.elapsed() > STOP_GRACE) {
+                self.finish(&mut batcher, uploads)?;
+                self.stream.is_complete.store(is_complete, Ordering::Relaxed);
+                return None;
             }
-            if written_at.elapsed() >= SEGMENT_INTERVAL || payload_bytes(&self.entries) >= SEGMENT_BYTES {
-                written_at = Instant::now();
-                self.write_segment()?;
-                if is_stopping {
-                    return None;
-                }
+
+            if self.stream.is_awaited.swap(false, Ordering::Relaxed) {
+                batcher.wake(Instant::now());
             }
-            if bytes < BACKLOG_BYTES {
+            if batcher.is_due(Instant::now()) {
+                self.start_upload(&mut batcher, uploads)?;
+            }
+            self.make_room(uploads)?;
+            if let Some(progress) = self.stream.progress.lock().as_mut()
+                && uploads.is_empty()
+            {
+                progress.unchanged_until = progress.unchanged_until.max(batcher.unchanged_until());
+            }
+            if bytes < BACKLOG_BYTES && stopped_at.is_none() {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }
     }
 
     /// Returns the size of `entries`.
-    fn add(&mut self, entries: Vec<Blob>) -> usize {
-        let bytes = payload_bytes(&entries);
-        self.entries.extend(entries);
-        self.stream.progress.lock().iter_mut().for_each(|progress| progress.seen = self.reader.last);
-        bytes
-    }
-
-    fn write_segment(&mut self) -> Option<()> {
-        if self.entries.is_empty() {
-            return Some(());
-        }
-        let contents = SegmentContents {
-            incarnation: self.reader.incarnation,
-            entries: std::mem::take(&mut self.entries),
-        };
-        let last = self.reader.last;
-        let first = last + 1 - contents.entries.len() as u64;
-        let mut segment =
-            Segment { first, last, until: 0, previous: self.previous, hash: 0, has_handover: false, size: 0 };
-        for payload in &contents.entries {
+    fn add(&mut self, batcher: &mut Batcher, entries: Vec<Blob>) -> Option<usize> {
+        let bytes = entries.iter().map(|payload| payload.len()).sum();
+        let now = Instant::now();
+        for payload in entries {
             let fail = |error: Error| {
                 self.archiver.fail(error.hint("run the archiver with the same release as the nodes"))
             };
-            let summary = replay::summarize(payload).map_err(fail).ok()?;
-            segment.until = summary.time.unwrap_or(segment.until);
-            segment.has_handover |= summary.handover.is_some();
+            let summary = replay::summarize(&payload).map_err(fail).ok()?;
+            batcher.add(payload, &summary, now);
         }
-        let object = segment.encode(self.timeline, &contents);
-        drop(contents);
-        self.archiver
-            .persist("the repository", || self.archiver.put(&segment.path(self.timeline), &object))?;
+        self.stream.progress.lock().iter_mut().for_each(|progress| progress.seen = self.reader.last);
+        Some(bytes)
+    }
+
+    fn start_upload<'scope>(
+        &mut self,
+        batcher: &mut Batcher,
+        uploads: &mut SegmentUploads<'scope, '_>,
+    ) -> Option<()>
+    where
+        'a: 'scope,
+    {
+        self.make_room(uploads)?;
+        let Some(batch) = batcher.take(Instant::now()) else { return Some(()) };
+        let archiver = self.archiver;
+        let archived = self.stream.progress.lock().as_ref()?.archived;
+        if batch.has_changes {
+            archiver.needs_inspection.store(true, Ordering::Relaxed);
+            self.stream.progress.lock().as_mut()?.changed_at = batch.until;
+        }
+
+        let first = self.reader.last + 1 - batch.entries.len() as u64;
+        let mut segment = Segment {
+            first,
+            last: self.reader.last,
+            until: batch.until,
+            previous: self.previous,
+            hash: 0,
+            pending: first - 1 - archived,
+            has_handover: batch.has_handover,
+            size: 0,
+        };
+        let timeline = self.timeline;
+        let contents = SegmentContents { incarnation: self.reader.incarnation, entries: batch.entries };
+        let object = segment.encode(timeline, &contents);
         self.previous = segment.hash;
-        for progress in self.stream.progress.lock().iter_mut() {
-            progress.archived = last;
-            progress.until = if segment.until > 0 { segment.until } else { progress.until };
-            progress.chain_bytes += segment.size;
-        }
-        self.stream.advanced.notify_all();
+        uploads.start(segment.size, move || {
+            let subject = format!("the log of group {}", timeline.group);
+            archiver.persist(&subject, || archiver.put(&segment.path(timeline), &object))?;
+            Some(segment)
+        });
         Some(())
     }
-}
 
-fn payload_bytes(entries: &[Blob]) -> usize {
-    entries.iter().map(|payload| payload.len()).sum()
+    fn make_room(&self, uploads: &mut SegmentUploads<'_, '_>) -> Option<()> {
+        while let Some(segment) = uploads.make_room() {
+            self.advance(segment?);
+        }
+        Some(())
+    }
+
+    /// Writes all entries that have been read.
+    fn finish<'scope>(
+        &mut self,
+        batcher: &mut Batcher,
+        uploads: &mut SegmentUploads<'scope, '_>,
+    ) -> Option<()>
+    where
+        'a: 'scope,
+    {
+        self.start_upload(batcher, uploads)?;
+        while let Some(segment) = uploads.wait() {
+            self.advance(segment?);
+        }
+        Some(())
+    }
+
+    /// Records that `segment` and all before it are in the repository.
+    fn advance(&self, segment: Segment) {
+        if let Some(progress) = self.stream.progress.lock().as_mut() {
+            progress.archived = segment.last;
+            progress.chain_bytes += segment.size;
+            if segment.until > 0 {
+                progress.until = segment.until;
+                progress.unchanged_until = 0;
+            }
+        }
+        self.stream.advanced.notify_all();
+    }
 }

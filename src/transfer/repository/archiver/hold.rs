@@ -71,7 +71,10 @@ impl Archiver<'_> {
             let action = progress.map_or(HoldAction::Renew, |progress| HoldAction::Advance {
                 seen: progress.seen,
                 released: progress.archived.saturating_sub(1),
-                restorable: progress.base.filter(|(time, ..)| *time < progress.until).map(|_| progress.until),
+                restorable: progress
+                    .base
+                    .filter(|(time, ..)| *time < progress.until)
+                    .map(|_| progress.until.max(progress.unchanged_until)),
             });
             match self.observe(&subject, self.send(group, action)) {
                 Some(Some(hold)) => {

@@ -1,16 +1,18 @@
 //! Archives a cluster until it is stopped.
 //!
-//! Each group has two threads. One reads its log and writes segments. The other renews the [hold](crate::kv::ArchiveHold)
+//! Each group has two threads. One reads its log and starts uploads. The other renews the [hold](crate::kv::ArchiveHold)
 //! with what has been written, so a slow repository does not cost the lease. One more thread takes bases, inspects the
 //! repository and deletes expired chains, and another records the settings of the databases.
 //! Nothing is spooled: what cannot be written waits in the replicas' logs.
 
 mod base;
+mod batch;
 mod follower;
 mod hold;
 mod inspect;
 mod start;
 mod timeline;
+mod uploads;
 
 pub use hold::{flush, repository_of};
 pub use start::{archive, end};
@@ -23,6 +25,7 @@ use super::share::Share;
 use crate::api::GroupView;
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use indicatif::ProgressBar;
@@ -36,6 +39,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often an idle group writes a segment to a bucket, which makes 1,440 requests a day.
+const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a problem is reported while it lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -69,6 +74,10 @@ struct Progress {
     archived: u64,
     /// The time of the last segment that has one.
     until: u64,
+    /// A later time up to which the data has not changed, or 0.
+    unchanged_until: u64,
+    /// The time of the last segment that may have changed the data.
+    changed_at: u64,
     /// The time, the size and the cluster version of the last base, and the size of the segments after it.
     base: Option<(u64, u64, u32)>,
     chain_bytes: u64,
@@ -82,6 +91,8 @@ struct Stream {
     progress: Mutex<Option<Progress>>,
     advanced: Condvar,
     has_ended: AtomicBool,
+    /// Whether it has ended with the whole log in the repository.
+    is_complete: AtomicBool,
     /// Asks for a segment, even if the group is idle.
     is_awaited: AtomicBool,
     /// How many bytes of the last base were written or about to be, if it found no room.
@@ -112,7 +123,16 @@ struct Archiver<'a> {
     problems: Mutex<BTreeMap<String, String>>,
     /// When the problems with each subject were last reported.
     reported: Mutex<BTreeMap<String, Instant>>,
+    /// The size of the objects that are being uploaded.
+    upload_bytes: AtomicU64,
+    /// Whether data has been written since the last successful inspection.
+    needs_inspection: AtomicBool,
     share: Share,
+}
+
+/// Returns the longest time between two segments of a group.
+pub(super) fn idle_interval(objects: &Objects) -> Duration {
+    if objects.is_remote() { IDLE_INTERVAL } else { batch::SEGMENT_INTERVAL }
 }
 
 impl Archiver<'_> {
@@ -139,7 +159,10 @@ impl Archiver<'_> {
                     self.observe(SETTINGS, self.record_settings(&mut recorder.lock()));
                 }
             });
-            while !self.is_stopping() {
+            // A last round finds the groups that have just appeared.
+            let mut is_last_round = false;
+            while !is_last_round && self.failure.lock().is_none() {
+                is_last_round = self.is_stopping();
                 match self.observe("the cluster", self.settings.client.cluster()) {
                     Some(view) if view.cluster != self.cluster => self.fail(Error::new(
                         ErrorCode::Conflict,
@@ -170,6 +193,32 @@ impl Archiver<'_> {
                 self.pause(RETRY_DELAY);
             }
         });
+    }
+
+    /// Fails unless the repository can restore every write that was acknowledged before the archiver was told to stop.
+    fn outcome(&self) -> Result<()> {
+        if let Some(error) = self.failure.lock().take() {
+            return Err(error);
+        }
+        for (group, stream) in self.streams.lock().iter() {
+            let progress = *stream.progress.lock();
+            let is_complete = stream.is_complete.load(Ordering::Relaxed);
+            let state = match progress {
+                None if self.group(*group).members.is_empty() => continue,
+                Some(Progress { base: Some(_), .. }) if is_complete => continue,
+                Some(Progress { base: Some((time, ..)), until, unchanged_until, .. }) => {
+                    format!(
+                        "may have unarchived writes after {}",
+                        format_time(time.max(until).max(unchanged_until))
+                    )
+                }
+                _ => "has no complete base".to_owned(),
+            };
+            let mut detail = format!("the archiver has stopped, but group {group} {state}");
+            detail.extend(self.problem().map(|problem| format!(" ({problem})")));
+            return Err(Error::new(ErrorCode::Interrupted, detail).hint("start it again, and it continues"));
+        }
+        Ok(())
     }
 
     /// Writes rows or log entries to the repository, if it has room.

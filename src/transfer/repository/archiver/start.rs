@@ -11,7 +11,7 @@ use crate::transfer::repository::catalog::{Catalog, read_owner};
 use crate::transfer::repository::format::{self, FORMAT, MARKER_PATH, Marker, TimelineId};
 use crate::transfer::repository::share::Share;
 use parking_lot::Mutex;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 /// Returns once `stop` is set and the last entries have been written.
@@ -19,7 +19,8 @@ use std::time::Duration;
 /// # Errors
 ///
 /// [`ErrorCode::Conflict`] if the repository is another cluster's, or another archiver is running. Later problems are reported
-/// and waited out, unless the token is rejected or the cluster is replaced.
+/// and waited out, unless the token is rejected or the cluster is replaced. [`ErrorCode::Interrupted`] if it has had to stop
+/// before everything was archived.
 pub fn archive(settings: Settings<'_>) -> Result<()> {
     let Settings { client, objects, .. } = settings;
     let id =
@@ -37,6 +38,8 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         failure: Mutex::default(),
         reported: Mutex::default(),
         problems: Mutex::default(),
+        upload_bytes: AtomicU64::new(0),
+        needs_inspection: AtomicBool::new(true),
         share: Share::default(),
     };
     // Nothing is written by a second archiver, and nothing is held for one that cannot write.
@@ -52,7 +55,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         format_seconds(settings.keep.as_secs())
     ));
     archiver.run(&catalog);
-    archiver.failure.into_inner().map_or(Ok(()), Err)
+    archiver.outcome()
 }
 
 /// Removes the holds of all groups, so that they no longer retain entries or report a backup.

@@ -2,6 +2,7 @@
 
 use super::Progress;
 use super::follower::Follower;
+use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
 use crate::error::ErrorCode;
 use crate::kv::types::archive::HoldAction;
@@ -101,6 +102,8 @@ impl Follower<'_> {
             seen: self.reader.last,
             archived: self.reader.last,
             until: 0,
+            unchanged_until: 0,
+            changed_at: wall_clock_ms(),
             base: None,
             chain_bytes: 0,
             fault: None,
