@@ -67,7 +67,7 @@ help:
 	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
 	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
 	@echo '  make test-import        Move in from Redis 7, Redis 8 and Valkey under load (needs micromamba)'
-	@echo '  make test-backup        Restore 50 moments and 5 GiB from a directory and from S3 (needs root and micromamba)'
+	@echo '  make test-backup        Restore 50 moments and 5 GiB from a bucket that fails (needs root and micromamba)'
 	@echo '  make test-monitoring    Test the alert rules and the dashboard with Prometheus, and test redis_exporter'
 	@echo '  make test-openapi       Check a running node against /openapi.json'
 	@echo '  make test-upgrade       Test rolling upgrades to the next version, and from the last release or FROM_REV'
@@ -212,7 +212,6 @@ test-import: setup
 
 test-backup: setup
 	@scripts/setup backup
-	CATSTORE_TEST_MOMENTS=50 $(CHECKED_TEST) --test processes continuous_backup:: -- --nocapture --test-threads 1
 	CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_S3='$(CURDIR)/target/seaweedfs/bin/weed' \
 	    $(CHECKED_TEST) --test processes continuous_backup:: -- --include-ignored --nocapture --test-threads 1
 

@@ -1,6 +1,9 @@
 //! `catstore backup --follow` lets any moment be restored, and never harms the cluster.
 //!
-//! `make test-backup` adds S3, more moments, and the ignored tests.
+//! `make test-backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
+
+mod outages;
+mod proxy;
 
 use catstore_harness::background::{Background, PATIENCE};
 use catstore_harness::cgroup::Cgroup;
@@ -11,10 +14,12 @@ use catstore_harness::{
     ChildGuard, Cluster, CmdOutput, Group, Rng, StopOnDrop, TestEnv, binary, copy_dir, counter, free_port,
     list_files, run_command, sleep_ms, slot_counts, wait_until,
 };
+use proxy::Proxy;
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 use std::sync::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -39,13 +44,20 @@ fn parse(text: &str) -> i64 {
 struct Repository<'a> {
     env: &'a TestEnv,
     location: String,
-    /// The S3 server and its port.
-    server: Option<(ChildGuard, u16)>,
+    /// The S3 server and the way to it.
+    server: Option<(ChildGuard, Proxy)>,
+    /// The cluster that is archived.
+    master: OnceLock<String>,
 }
 
 impl Repository<'_> {
     fn directory(env: &TestEnv) -> Repository<'_> {
-        Repository { env, location: env.path("repository").to_str().unwrap().to_owned(), server: None }
+        Repository {
+            env,
+            location: env.path("repository").to_str().unwrap().to_owned(),
+            server: None,
+            master: OnceLock::new(),
+        }
     }
 
     /// Uses the SeaweedFS that `CATSTORE_TEST_S3` names, or else a directory.
@@ -95,19 +107,23 @@ impl Repository<'_> {
             ]);
             (run_command(create, b"").code == 0).then_some(())
         });
-        Repository { env, location: "s3://backups/catstore".to_owned(), server: Some((server, port)) }
+        Repository {
+            env,
+            location: "s3://backups/catstore".to_owned(),
+            server: Some((server, Proxy::start(port))),
+            master: OnceLock::new(),
+        }
     }
 
     fn command(&self, args: &[&str]) -> Command {
         let mut command = self.env.command(binary());
         command.args(args).envs(CREDENTIALS);
-        command.envs(
-            self.server.iter().map(|(_, port)| ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"))),
-        );
+        command.envs(self.server.iter().map(|(_, proxy)| ("AWS_ENDPOINT_URL", &proxy.url)));
         command
     }
 
     fn follow(&self, master: &str, options: &[&str]) -> Background {
+        self.master.get_or_init(|| master.to_owned());
         Background::start(
             self.command(&[&["backup", "--follow", &self.location, "--master", master], options].concat()),
         )
@@ -128,6 +144,13 @@ impl Repository<'_> {
         let time = now() + 2;
         catstore_harness::wait_up_to(PATIENCE, "the present is restorable", || {
             sleep_ms(200);
+            // An idle group writes to a bucket when a reader asks for it.
+            if let Some(master) = self.master.get()
+                && self.server.is_some()
+            {
+                let window = ["--from", &format(time - 1), "--to", &format(time)];
+                run_command(self.command(&[&["history", "--master", master][..], &window].concat()), b"");
+            }
             self.periods().last().filter(|[_, until]| *until >= time).map(drop)
         });
     }

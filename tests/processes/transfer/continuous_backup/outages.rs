@@ -1,0 +1,105 @@
+//! The repository fails, or is damaged.
+
+use super::{CREDENTIALS, Repository, format, now};
+use catstore_harness::background::PATIENCE;
+use catstore_harness::{Cluster, Group, list_files, run_command, sleep_ms, wait_until, wait_up_to};
+use rustix::process::Signal;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+#[test]
+fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
+    let Group { servers, env, .. } = Group::start(3, &[]);
+    let repository = Repository::directory(&env);
+    let mut archiver = repository.follow(&servers[0].address(), &[]);
+    archiver.wait_for(&["a chain starts"]);
+
+    // The archiver sees the group while it is empty, but can write nothing of it.
+    let obstacle = Path::new(&repository.location).join("group-1");
+    fs::write(&obstacle, "").unwrap();
+    let _added = env.join_new_group(&servers[0], &[]);
+    archiver.wait_for(&["cannot write"]);
+    (0..20).for_each(|number| drop(servers[0].put(format!("key{number}"), "value")));
+    env.run_at(&servers[0], &["rebalance", "--accept-fewer-copies"]).assert_exit(0);
+    let moment = format(now());
+    archiver.signal(Signal::TERM);
+    archiver.process.0.wait().unwrap();
+    let status = || env.run_at(&servers[0], &["status"]).text();
+
+    fs::remove_file(obstacle).unwrap();
+    let _restarted = repository.follow(&servers[0].address(), &[]);
+    repository.catch_up();
+    assert_eq!(repository.periods().len(), 1);
+    assert!(repository.restore(&["--dry-run", "--at", &moment]).assert_exit(0).text().contains("20 keys"));
+    assert!(archiver.assert_exit(3).contains("but group 1"));
+    wait_until("the problem is over", || (!status().contains("cannot write")).then_some(()));
+}
+
+#[test]
+fn older_base_replaces_a_damaged_one() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    for key in ["first", "second"] {
+        let mut archiver = repository.follow(&cluster.server.address(), &["--new-base"]);
+        archiver.wait_for(&["a chain starts"]);
+        cluster.server.put(key, "value");
+        archiver.signal(Signal::TERM);
+        archiver.assert_exit(0);
+    }
+    let files = list_files(Path::new(&repository.location));
+    let newest = files.iter().filter(|path| path.ends_with("000000")).max().unwrap();
+    let mut part = fs::read(newest).unwrap();
+    *part.last_mut().unwrap() ^= 1;
+    fs::write(newest, part).unwrap();
+    let output = repository.restore(&["--dry-run"]).assert_exit(0);
+    assert!(output.text().contains("verified 2 keys") && output.stderr.contains("older base"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs S3; use `make test-backup`"]
+fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
+    let cluster = Cluster::start();
+    let master = cluster.server.address();
+    let repository = Repository::any(&cluster.env);
+    let (_, proxy) = repository.server.as_ref().expect("CATSTORE_TEST_S3 is set");
+    cluster.server.put("old", "value");
+    let mut archiver = repository.follow(&master, &[]);
+    archiver.wait_for(&["a chain starts"]);
+    wait_up_to(PATIENCE, "the archiver is idle", || {
+        sleep_ms(5000);
+        proxy.take_requests().is_empty().then_some(())
+    });
+
+    // The present can be restored nevertheless, here with the keys of a profile.
+    let profile = CREDENTIALS.map(|(name, value)| format!("{} = {value}\n", name.to_lowercase())).concat();
+    fs::write(cluster.env.path("credentials"), format!("[backup]\n{profile}")).unwrap();
+    let mut restore =
+        repository.command(&["restore", &repository.location, "--into", "copy/", "--master", &master]);
+    restore.args(["--at", &format(now())]).env_remove(CREDENTIALS[0].0).env_remove(CREDENTIALS[1].0);
+    restore.env("AWS_PROFILE", "backup").env("AWS_SHARED_CREDENTIALS_FILE", cluster.env.path("credentials"));
+    run_command(restore, b"").assert_exit(0);
+    cluster.server.assert_value("copy/old", "value");
+
+    // One segment never arrives, while later ones do.
+    let is_upload = |request: &str| request.starts_with("PUT") && request.contains("/log/");
+    let mut lost: Option<String> = None;
+    proxy.throttle(move |request| is_upload(request) && *lost.get_or_insert(request.to_owned()) == request);
+    proxy.take_requests();
+    let mut uploads = BTreeSet::new();
+    wait_until("uploads have overtaken it, and the status shows it", || {
+        cluster.server.put("new", "value");
+        uploads.extend(proxy.take_requests().into_iter().filter(|request| is_upload(request)));
+        (uploads.len() > 2 && cluster.run(&["status"]).text().contains("SlowDown")).then_some(())
+    });
+    archiver.signal(Signal::TERM);
+    assert!(archiver.assert_exit(3).contains("unarchived writes"));
+    repository.restore(&["--list"]).assert_exit(0);
+    repository.restore(&["--dry-run"]).assert_exit(0);
+
+    proxy.throttle(|_| false);
+    let _restarted = repository.follow(&master, &[]);
+    repository.catch_up();
+    assert_eq!(repository.periods().len(), 1);
+    assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains("verified 3 keys"));
+}
