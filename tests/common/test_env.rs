@@ -13,9 +13,11 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The path of the binary under test.
+/// The binary under test: the absolute path in `CATSTORE_BIN`, or else the one that was built with the tests.
 pub fn binary() -> &'static str {
-    static PATH: LazyLock<String> = LazyLock::new(|| profile_dir().join("catstore").display().to_string());
+    static PATH: LazyLock<String> = LazyLock::new(|| {
+        std::env::var("CATSTORE_BIN").unwrap_or_else(|_| profile_dir().join("catstore").display().to_string())
+    });
     &PATH
 }
 
@@ -23,10 +25,6 @@ pub fn binary() -> &'static str {
 pub fn profile_dir() -> PathBuf {
     std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
 }
-
-/// The binary that a [`TestEnv`] runs: the absolute path in `CATSTORE_BIN`, or else [`binary`].
-pub static PROGRAM: LazyLock<String> =
-    LazyLock::new(|| std::env::var("CATSTORE_BIN").unwrap_or_else(|_| binary().into()));
 
 /// Makes the names of data directories unique.
 static NEXT_NODE_ID: AtomicU32 = AtomicU32::new(0);
@@ -134,7 +132,7 @@ impl TestEnv {
 
     /// Runs `catstore` to completion.
     pub fn run(&self, args: &[&str]) -> CmdOutput {
-        let mut command = self.command(&PROGRAM);
+        let mut command = self.command(binary());
         command.args(args);
         run_command(command, &[])
     }
@@ -152,7 +150,7 @@ impl TestEnv {
 
     /// Like [`TestEnv::run_at`], with `input` on standard input.
     pub fn run_with_input(&self, node: &Node, args: &[&str], input: &[u8]) -> CmdOutput {
-        let mut command = self.command(&PROGRAM);
+        let mut command = self.command(binary());
         command.args(args).env("CATSTORE_MASTER", node.port.to_string());
         run_command(command, input)
     }
@@ -164,7 +162,7 @@ impl TestEnv {
         let mut all_args =
             vec![role.to_owned(), port.to_string(), "--data".into(), data.display().to_string()];
         all_args.extend(args.iter().map(|arg| (*arg).to_owned()));
-        let command = self.command(&PROGRAM);
+        let command = self.command(binary());
         let env_vars = command
             .get_envs()
             .filter_map(|(key, value)| {
@@ -172,7 +170,7 @@ impl TestEnv {
             })
             .collect();
         NodeSpec {
-            program: PROGRAM.clone(),
+            program: binary().to_owned(),
             port,
             data,
             args: all_args,

@@ -3,7 +3,7 @@
 use catstore_client::api::ClusterView;
 use catstore_client::api::slots::database_slots;
 use catstore_harness::fleet::try_get;
-use catstore_harness::test_env::PROGRAM;
+use catstore_harness::test_env::binary;
 use catstore_harness::{Fleet, Node, Rng, TestEnv, sleep_ms, wait_up_to};
 use std::time::{Duration, Instant};
 
@@ -56,7 +56,7 @@ impl Mover {
     /// Repeats the command until it has had its effect, because it fails while the masters have no leader.
     fn move_to(&self, database: u8, group: u32) {
         wait_up_to(MOVE_TIMEOUT, &format!("database {database} is in group {group}"), || {
-            let mut command = self.env.command(&PROGRAM);
+            let mut command = self.env.command(binary());
             command.args(["database", "set", &database.to_string(), "--group", &group.to_string()]);
             command.args(["--yes", "--no-wait", "--master", &self.masters]).output().expect("run catstore");
             sleep_ms(1000);
