@@ -6,6 +6,7 @@ use super::request::{Request, Transaction};
 use super::response::{Response, Stop};
 use crate::access::Caller;
 use crate::error::Result;
+use crate::kv::model::migrations::Migrations;
 use crate::kv::model::{Failure, Key, Outcome, Reply, Selection};
 use crate::kv::txn::{Budget, Config, Environment, GroupState, Limits, Overlay, Txn};
 use crate::kv::types::command::Command;
@@ -205,7 +206,11 @@ fn inspect_within<T>(
 ) -> Result<T> {
     let environment = environment(snapshot, 0, true);
     let caller = Caller::admin();
-    let state = GroupState::of(&snapshot.published);
+    let mut state = GroupState::of(&snapshot.published);
+    // A freeze keeps clients from reading what may be outdated. This read is of the past anyway.
+    if state.control.migrations.has_frozen_slots() {
+        state.control.to_mut().migrations = Migrations::default();
+    }
     let mut overlay = Overlay::default();
     let budget = Budget::full(Limits { reply_bytes, ..snapshot.published.config.long }, &|| 0);
     let mut txn = Txn::new(&environment, &caller, &budget, &state, &mut overlay, None);
