@@ -56,7 +56,8 @@ pub use model::{
     Failure, GroupCounts, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
     MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
     Page, Pin, PinGuard, PinLease, Reply, RequestLimits, STAGING_INFIX, Selection, StreamedReply,
-    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob, libraries,
+    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob, is_staging_key,
+    libraries,
 };
 pub use script::{
     COMPILER_SUBCOMMAND, Program, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, library_name,

@@ -18,7 +18,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::types::items::Element;
-use crate::kv::{Expiry, STAGING_INFIX, glob};
+use crate::kv::{Expiry, STAGING_INFIX, glob, is_staging_key};
 use crate::store::record::CHUNK_SIZE;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
@@ -28,8 +28,8 @@ use tempfile::SpooledTempFile;
 
 /// A load is sent once its weight reaches this threshold. The weight of an element is its size in bytes plus
 /// [`ELEMENT_WEIGHT`], which limits a load to about 1,000 elements.
-const LOAD_WEIGHT: usize = 1 << 20;
-const ELEMENT_WEIGHT: usize = 1 << 10;
+pub(super) const LOAD_WEIGHT: usize = 1 << 20;
+pub(super) const ELEMENT_WEIGHT: usize = 1 << 10;
 /// Without a temporary directory, as in a read-only container, strings up to Redis's limit are kept in memory.
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
@@ -42,9 +42,9 @@ const MAX_TTL_MS: i64 = i64::MAX / 2;
 const MAX_PURPOSE_CHARS: usize = 200;
 
 /// Why a key is left as it was.
-enum Omission {
-    /// It exists, and [`Loader::if_absent`] is set.
-    Exists,
+pub(super) enum Omission {
+    /// Its guard does not hold, or it exists and [`Loader::if_absent`] is set.
+    ConditionFailed,
     Rejected(String),
 }
 
@@ -99,6 +99,32 @@ impl Incoming {
     fn push(&mut self, step: &LoadStep, weight: usize) {
         encode(step, &mut self.steps);
         self.weight += weight;
+    }
+
+    pub(super) fn is_staged(&self) -> bool {
+        self.staging.is_some()
+    }
+
+    /// Returns the weight of the unsent steps.
+    pub(super) fn weight(&self) -> usize {
+        self.weight
+    }
+
+    /// Returns the load that replaces the key, once the value is [complete](Loader::complete).
+    pub(super) fn take_last_load(&mut self, expiry: Option<Expiry>) -> Vec<u8> {
+        let key = self.info.key.clone();
+        let staging = self.staging.clone();
+        let mut load = self.take_load(staging.as_ref().unwrap_or(&key));
+        if staging.is_some() {
+            encode(&LoadStep::RenameTo(key.into()), &mut load);
+        }
+        if staging.is_some() || expiry.is_some() {
+            encode(&LoadStep::Expire(expiry), &mut load);
+        }
+        if let Some(field) = self.placeholder.take() {
+            encode(&LoadStep::RemoveElement(field.into()), &mut load);
+        }
+        load
     }
 
     /// Returns a load that applies the unsent steps to `key`.
@@ -190,13 +216,8 @@ impl<'a> Loader<'a> {
             if value.weight > 0 && value.weight + weight > LOAD_WEIGHT {
                 self.stage(value)?;
             }
-            if item.size() > self.max_item_bytes {
-                let reason = format!(
-                    "one of its elements takes {} bytes, which is too large for the --max-transaction-size of the \
-                     cluster, or for this token",
-                    item.size()
-                );
-                value.omission.get_or_insert(Omission::Rejected(reason));
+            if value.omission.is_none() {
+                value.omission = self.check_size(item.size());
             }
             if value.omission.is_some() {
                 break;
@@ -206,35 +227,42 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
+    /// Rejects an item of `bytes` if the cluster would.
+    pub(super) fn check_size(&self, bytes: usize) -> Option<Omission> {
+        (bytes > self.max_item_bytes).then(|| {
+            Omission::Rejected(format!(
+                "one of its elements takes {bytes} bytes, which is too large for the --max-transaction-size of the \
+                 cluster, or for this token"
+            ))
+        })
+    }
+
+    /// Sends all but the last load of `value`. Returns the reason if its key must be left as it is.
+    pub(super) fn complete(&mut self, value: &mut Incoming) -> Result<Option<Omission>> {
+        if value.info.key_type == KeyType::String && value.omission.is_none() {
+            self.write_string(value)?;
+        }
+        // Writing it would only delete the existing key.
+        if !value.is_staged() && value.steps.is_empty() {
+            value.omission.get_or_insert(Omission::Rejected("it has no elements".to_owned()));
+        }
+        Ok(value.omission.take())
+    }
+
     /// Replaces the key of `value` with the fragments that were added.
     pub fn finish(&mut self, mut value: Incoming, expires_at_ms: Option<u64>) -> Result<()> {
-        if value.info.key_type == KeyType::String && value.omission.is_none() {
-            self.write_string(&mut value)?;
-        }
         let key = value.info.key.clone();
-        let weight = value.weight;
-        if value.omission.is_none() {
-            match value.staging.clone() {
-                // Writing it would only delete the existing key.
-                None if value.steps.is_empty() => {
-                    value.omission = Some(Omission::Rejected("it has no elements".to_owned()))
-                }
-                None => {
-                    return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight);
-                }
-                Some(staging) => {
-                    let mut load = value.take_load(&staging);
-                    self.guard(&key, &mut load);
-                    encode(&LoadStep::RenameTo(key.clone().into()), &mut load);
-                    encode(&LoadStep::Expire(expires_at_ms.map(|at| self.expiry(at))), &mut load);
-                    if let Some(field) = value.placeholder.take() {
-                        encode(&LoadStep::RemoveField(field.into()), &mut load);
-                    }
-                    value.omission = omission(self.send(&key, &load))?;
-                }
+        let mut omitted = self.complete(&mut value)?;
+        if omitted.is_none() {
+            if !value.is_staged() {
+                let weight = value.weight;
+                return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight);
             }
+            let mut load = value.take_last_load(expires_at_ms.map(|at| self.expiry(at)));
+            self.guard(&key, &mut load);
+            omitted = omission(self.send(&key, &load))?;
         }
-        match value.omission.take() {
+        match omitted {
             None => self.written += 1,
             Some(omission) => {
                 self.omit(key, omission);
@@ -248,6 +276,19 @@ impl<'a> Loader<'a> {
     pub fn abandon(&self, value: Incoming) {
         // Errors are ignored, because the staging key will expire anyway.
         let _ = value.staging.map(|staging| self.client.database(0)?.delete(staging));
+    }
+
+    /// Deletes the staging keys of `key`, including those that a killed process has left. Errors are ignored, because those keys
+    /// will expire anyway.
+    pub(super) fn remove_staging_keys(&self, key: &[u8]) {
+        let prefix = staging_prefix(key);
+        let (database, prefix) = split_database(&prefix);
+        let Ok(client) = self.client.database(database) else { return };
+        for listed in client.scan(prefix).map_while(Result::ok) {
+            if is_staging_key(&listed.key.0) {
+                let _ = client.delete(&listed.key.0);
+            }
+        }
     }
 
     /// Writes all buffered keys.
@@ -324,7 +365,7 @@ impl<'a> Loader<'a> {
     fn probe_large(&self, value: &mut Incoming) -> Result<()> {
         if self.if_absent && value.staging.is_none() && value.omission.is_none() {
             value.omission = match self.probe(&[&value.info.key]) {
-                Ok(exists) => (exists == [true]).then_some(Omission::Exists),
+                Ok(exists) => (exists == [true]).then_some(Omission::ConditionFailed),
                 Err(error) => omission(Err(error))?,
             };
         }
@@ -419,7 +460,7 @@ impl<'a> Loader<'a> {
 
     fn omit(&mut self, key: Vec<u8>, omission: Omission) {
         match omission {
-            Omission::Exists => self.existing += 1,
+            Omission::ConditionFailed => self.existing += 1,
             Omission::Rejected(reason) => self.rejections.push(Rejection { key, reason }),
         }
     }
@@ -444,7 +485,7 @@ pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
 }
 
 /// Returns the reason if a write had no effect, and fails if other writes would fail too.
-fn omission(result: Result<()>) -> Result<Option<Omission>> {
+pub(super) fn omission(result: Result<()>) -> Result<Option<Omission>> {
     let Err(error) = result else { return Ok(None) };
     if error.is_transient() {
         return Err(error);
@@ -455,7 +496,7 @@ fn omission(result: Result<()>) -> Result<Option<Omission>> {
         | ErrorCode::DatabaseFull
         | ErrorCode::Io
         | ErrorCode::Locked => Err(error),
-        ErrorCode::ConditionFailed => Ok(Some(Omission::Exists)),
+        ErrorCode::ConditionFailed => Ok(Some(Omission::ConditionFailed)),
         ErrorCode::ValueTooLarge | ErrorCode::Forbidden => Ok(Some(Omission::Rejected(error.to_string()))),
         // Other hints are advice on the request, which the user did not write.
         _ => Ok(Some(Omission::Rejected(error.summary()))),
@@ -484,17 +525,21 @@ fn weight(item: &Item, key: &[u8]) -> usize {
 /// Returns an unused key in the same slot and database as `key`. It starts with `key`, so that a token
 /// restricted to a key prefix is allowed to write it.
 fn staging_key(key: &[u8]) -> Vec<u8> {
-    let stem = &key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)];
+    let prefix = staging_prefix(key);
     let target = slot(key);
     let mut number = getrandom::u64().unwrap_or_else(|_| wall_clock_ms());
     loop {
-        // Unless the stem has a hash tag, one in 16384 candidates hashes to the target slot.
-        let candidate = [stem, format!("{STAGING_INFIX}{number:016x}").as_bytes()].concat();
+        // Unless the prefix has a hash tag, one in 16384 candidates hashes to the target slot.
+        let candidate = [&prefix[..], format!("{number:016x}").as_bytes()].concat();
         if slot(&candidate) == target {
             return candidate;
         }
         number = number.wrapping_add(1);
     }
+}
+
+fn staging_prefix(key: &[u8]) -> Vec<u8> {
+    [&key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)], STAGING_INFIX.as_bytes()].concat()
 }
 
 fn spool_error(error: io::Error) -> Error {

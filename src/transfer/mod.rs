@@ -13,6 +13,7 @@
 
 pub mod archive;
 pub mod backup;
+pub mod conditional;
 pub mod destination;
 mod gzip;
 pub mod libraries;

@@ -15,9 +15,12 @@ use crate::kv::types::hash::HashCommand;
 use crate::kv::types::items::Element;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
 use crate::kv::types::lock::LockCommand;
+use crate::kv::types::set::SetCommand;
+use crate::kv::types::sorted_set::SortedSetCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::table::parse_replicated;
 use crate::kv::types::ttl::Expiry;
+use crate::kv::types::undo::{Guard, Question, UndoCommand};
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -55,7 +58,8 @@ pub enum LoadStep {
     RequireAbsent(Blob),
     /// Asks whether this key exists. A load that writes nothing is answered with a JSON boolean for each probe.
     Probe(Blob),
-    RemoveField(Blob),
+    /// Removes a field or a member.
+    RemoveElement(Blob),
     /// A step other than a claim must be the only one. Its reply is that of the load.
     Lock(LockCommand),
     /// A Redis command, as its replicas receive it.
@@ -65,6 +69,14 @@ pub enum LoadStep {
     },
     /// Changes libraries of functions.
     Libraries(Update),
+    /// Selects a key, and leaves it as it is.
+    Select(Blob, KeyType),
+    /// Asks about a key. A load of only such steps has the reply of [`UndoCommand::Inspect`].
+    Inspect(Blob, Question),
+    /// Makes the load fail unless the guard holds for this key, after the preceding steps.
+    Require(Blob, Guard),
+    /// Logs the ID of the undo that sends the load.
+    TagUndo(u64),
 }
 
 /// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
@@ -106,7 +118,7 @@ pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transact
             return Err(RequestLimits::strict(0).too_many_keys());
         }
     }
-    if builder.transaction.is_read_only() || builder.transaction.commands.iter().any(Command::is_exclusive) {
+    if builder.transaction.is_read_only() || builder.transaction.commands.iter().any(Command::runs_alone) {
         // There is nothing to roll back, and `AllOrNothing` would discard the replies.
         builder.transaction.atomicity = Atomicity::Atomic;
     }
@@ -171,9 +183,24 @@ impl Builder {
                 self.transaction.preconditions.push(Precondition { key, expected: Expected::Absent });
             }
             (LoadStep::Probe(key), _) => self.push(KeyCommand::Exists(vec![Key::from_stored(key)?])),
-            (LoadStep::RemoveField(field), Some((key, _))) => {
-                self.push(HashCommand::Delete { key, fields: vec![field] })
+            (LoadStep::RemoveElement(field), Some((key, KeyType::Hash))) => {
+                self.push(HashCommand::Delete { key, fields: vec![field] });
             }
+            (LoadStep::RemoveElement(member), Some((key, KeyType::Set))) => {
+                self.push(SetCommand::Remove { key, members: vec![member] });
+            }
+            (LoadStep::RemoveElement(member), Some((key, KeyType::SortedSet))) => {
+                self.push(SortedSetCommand::Remove { key, members: vec![member] });
+            }
+            (LoadStep::Select(key, key_type), _) => {
+                self.target = Some((Key::from_stored(key)?, key_type));
+                self.rejects_repeats = false;
+            }
+            (LoadStep::Inspect(key, question), _) => self.inspect(Key::from_stored(key)?, question),
+            (LoadStep::Require(key, guard), _) => {
+                self.push(UndoCommand::Require(Key::from_stored(key)?, guard))
+            }
+            (LoadStep::TagUndo(id), _) => self.push(UndoCommand::Tag(id)),
             (LoadStep::Lock(command), _) => self.push(Command::Lock(Box::new(command))),
             (LoadStep::Libraries(update), _) if update.owner.database() < Some(DATABASE_COUNT) => {
                 self.push(FunctionCommand::Update(update));
@@ -187,6 +214,16 @@ impl Builder {
             _ => return Err(invalid("a step of the load does not fit its key")),
         }
         Ok(())
+    }
+
+    fn inspect(&mut self, key: Key, question: Question) {
+        if let Some(Command::Undo(command)) = self.transaction.commands.last_mut()
+            && let UndoCommand::Inspect(questions) = &mut **command
+        {
+            questions.push((key, question));
+        } else {
+            self.push(UndoCommand::Inspect(vec![(key, question)]));
+        }
     }
 
     fn push(&mut self, command: impl Into<Command>) {
@@ -242,7 +279,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..14u8, 0..60)) {
+        fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..20u8, 0..60)) {
             let _ = parse(&load, &RequestLimits::strict(0));
         }
     }

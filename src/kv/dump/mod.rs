@@ -6,6 +6,7 @@
 pub mod export;
 pub mod load;
 pub mod replay;
+pub mod state;
 
 use super::types::items::Element;
 use crate::api::{Item, KeyType};

@@ -195,7 +195,9 @@ impl StateMachine for Keyspace {
                     | Instruction::Handover { .. }
                     | Instruction::Adopted
                     | Instruction::Notify(_)
-                    | Instruction::Origin(_),
+                    | Instruction::Origin(_)
+                    | Instruction::Undo(_)
+                    | Instruction::UndoneElement { .. },
                 ) => {}
                 EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
                     self.applied.counters = Counters::decode(value)?;

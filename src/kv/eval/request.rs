@@ -281,7 +281,7 @@ impl Transaction {
     /// Returns [`ErrorCode::ValueTooLarge`] or [`ErrorCode::RequestTooLarge`] if a limit is exceeded, and
     /// [`ErrorCode::BadRequest`] if a command that must run alone is combined with others.
     pub fn check_limits(&self, limits: &RequestLimits) -> Result<()> {
-        if self.commands.len() > 1 && self.commands.iter().any(Command::is_exclusive) {
+        if self.commands.len() > 1 && self.commands.iter().any(Command::runs_alone) {
             let detail = "a command on the whole group cannot be combined with other commands";
             return Err(Error::new(ErrorCode::BadRequest, detail));
         }

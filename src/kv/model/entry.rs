@@ -75,6 +75,10 @@ pub enum Instruction {
     Origin(NonZeroU64),
     /// Precedes `Acquired` and `Released`, and tells watchers which slots have `moved`, and which are `owned` afterwards.
     Handover { moved: SlotSet, owned: SlotSet },
+    /// The transaction belongs to the undo with this ID, and shares its entry with no other client.
+    Undo(u64),
+    /// The transaction of an undo writes this element, rather than the whole key.
+    UndoneElement { key: Blob, name: Blob },
 }
 
 /// An element of a log entry.

@@ -3,6 +3,7 @@ mod collections;
 mod disk_format;
 mod scripts;
 mod size_limits;
+mod undo;
 
 use super::txn::{Budget, Environment, GroupState, Overlay};
 use super::*;

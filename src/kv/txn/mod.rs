@@ -635,6 +635,12 @@ impl<'a> Txn<'a> {
         }
     }
 
+    /// Logs that an undo writes the element `name` of `key`.
+    pub fn record_undone_element(&mut self, key: &Key, name: &Blob) -> Result<(), Failure> {
+        self.overlay.push_undone_element(key.clone().into_blob(), name.clone());
+        self.check_written(0)
+    }
+
     /// Runs `action`, whose steps are not reported as events.
     pub fn without_notifications<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
         let flags = std::mem::take(&mut self.notify_flags);

@@ -284,6 +284,11 @@ impl Overlay {
         self.instructions.push(Instruction::Notify(notification));
     }
 
+    pub fn push_undone_element(&mut self, key: Blob, name: Blob) {
+        self.sizes.pending_bytes += (size_of::<Instruction>() + key.len() + name.len()) as u64;
+        self.instructions.push(Instruction::UndoneElement { key, name });
+    }
+
     /// Returns a page that was written with [`Overlay::write_page`]. The inner `None` means that it was deleted.
     pub fn page(&self, row: &[u8]) -> Option<Option<&Page>> {
         self.pages.get(row).map(|write| write.page.as_ref())

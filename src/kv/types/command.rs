@@ -14,6 +14,7 @@ use super::set::SetCommand;
 use super::sorted_set::SortedSetCommand;
 use super::stream::StreamCommand;
 use super::string::{Set, StringCommand};
+use super::undo::UndoCommand;
 use super::upload::UploadCommand;
 use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::script::Script;
@@ -52,6 +53,7 @@ pub enum Command {
     Lock(Box<LockCommand>),
     /// A command on libraries of functions.
     Function(Box<FunctionCommand>),
+    Undo(Box<UndoCommand>),
 }
 
 impl Command {
@@ -69,6 +71,7 @@ impl Command {
             Command::Geo(command) => command.keys(),
             Command::Key(command) => command.keys(),
             Command::Upload(command) => command.keys(),
+            Command::Undo(command) => command.keys(),
             Command::Script(command) => command.keys(),
             Command::Keyspace(_)
             | Command::Internal(_)
@@ -110,6 +113,7 @@ impl Command {
             Command::Geo(command) => command.is_read(),
             Command::Key(command) => command.is_read(),
             Command::Upload(command) => command.is_read(),
+            Command::Undo(command) => command.is_read(),
             Command::Keyspace(command) => command.is_read(),
             Command::Script(command) => command.is_read(),
             Command::Lock(command) => command.is_read(),
@@ -124,6 +128,8 @@ impl Command {
             Command::Keyspace(command) => command.is_exclusive(),
             Command::Lock(command) => command.is_exclusive(),
             Command::Internal(command) => *command != InternalCommand::Cleanup,
+            // Reverting an undo needs the states around each of its transactions, and pages are logged once per entry.
+            Command::Undo(command) => !command.is_read(),
             Command::String(_)
             | Command::Hash(_)
             | Command::Set(_)
@@ -140,6 +146,11 @@ impl Command {
             | Command::Publish(_)
             | Command::Resolve(_) => false,
         }
+    }
+
+    /// Whether the command must be the only one in its transaction.
+    pub fn runs_alone(&self) -> bool {
+        if let Command::Undo(_) = self { false } else { self.is_exclusive() }
     }
 
     /// Returns how long a blocking command may wait, where 0 means no limit. Returns `None` for other commands.
@@ -233,6 +244,7 @@ impl Command {
             Command::Geo(command) => command.execute(txn),
             Command::Key(command) => command.execute(txn),
             Command::Upload(command) => command.execute(txn),
+            Command::Undo(command) => command.execute(txn),
             Command::Script(command) => command.execute(txn),
             Command::Keyspace(command) => command.execute(txn),
             Command::Internal(command) => command.execute(txn),
@@ -273,6 +285,12 @@ impl_from!(
 impl From<FunctionCommand> for Command {
     fn from(command: FunctionCommand) -> Command {
         Command::Function(Box::new(command))
+    }
+}
+
+impl From<UndoCommand> for Command {
+    fn from(command: UndoCommand) -> Command {
+        Command::Undo(Box::new(command))
     }
 }
 

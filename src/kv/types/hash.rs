@@ -617,16 +617,24 @@ pub(super) fn export(
 ) -> Result<(u64, Vec<Item>), Failure> {
     let hash = Hash::open(txn, key)?;
     let (cursor, fields) = hash.scan(txn, options)?;
-    let item = |field: Field| {
-        txn.charge_reply(field.name.len() as u64 + field.size())?;
-        let deadline = hash.deadline(txn, &field.name)?;
-        Ok(Item::Field {
-            value: JsonBytes(field.value(txn)?.0.into()),
-            field: JsonBytes(field.name.0.into()),
-            expires_at_ms: deadline.map(|time| time.saturating_add_signed(txn.wall_clock_offset())),
-        })
-    };
-    Ok((cursor, fields.into_iter().map(item).collect::<Result<_, Failure>>()?))
+    let items = fields.into_iter().map(|field| field_item(txn, &hash, field));
+    Ok((cursor, items.collect::<Result<_, Failure>>()?))
+}
+
+/// Returns one field in its logical form.
+pub(super) fn export_field(txn: &Txn<'_>, entry: KeyEntry<'_>, name: &[u8]) -> Result<Option<Item>, Failure> {
+    let hash = Hash::from_entry(txn, entry)?;
+    hash.get(txn, name)?.map(|field| field_item(txn, &hash, field)).transpose()
+}
+
+fn field_item(txn: &Txn<'_>, hash: &Hash<'_>, field: Field) -> Result<Item, Failure> {
+    txn.charge_reply(field.name.len() as u64 + field.size())?;
+    let deadline = hash.deadline(txn, &field.name)?;
+    Ok(Item::Field {
+        value: JsonBytes(field.value(txn)?.0.into()),
+        field: JsonBytes(field.name.0.into()),
+        expires_at_ms: deadline.map(|time| time.saturating_add_signed(txn.wall_clock_offset())),
+    })
 }
 
 /// Adds fields with their expiry times in Unix milliseconds. Returns the number of new ones.

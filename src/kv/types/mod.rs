@@ -33,5 +33,6 @@ pub mod string;
 pub mod subsequence;
 pub mod table;
 pub mod ttl;
+pub mod undo;
 pub mod upload;
 pub mod usage;

@@ -32,12 +32,17 @@ pub(in crate::kv) fn export(
             return Ok(ControlFlow::Break(()));
         }
         rank += 1;
-        // `Debug` formatting produces the shortest string that parses back to the same number.
-        let score = format!("{:?}", member.score).trim_end_matches(".0").to_owned();
-        page.push(Item::Scored { member: JsonBytes(member.name.to_vec()), score });
+        page.push(scored_item(&member.name, member.score));
         Ok(ControlFlow::Continue(()))
     })?;
     let Some(start) = next else { return Ok(None) };
     let skip = rank.saturating_sub(set.tree.lower_bound(txn, &start)?);
     Ok(Some(PageCursor::Position(start, skip)))
+}
+
+/// Returns a member in its logical form.
+pub(in crate::kv) fn scored_item(name: &[u8], score: f64) -> Item {
+    // `Debug` formatting produces the shortest string that parses back to the same number.
+    let score = format!("{score:?}").trim_end_matches(".0").to_owned();
+    Item::Scored { member: JsonBytes(name.to_vec()), score }
 }

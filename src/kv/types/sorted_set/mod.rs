@@ -11,7 +11,7 @@ mod range;
 mod table;
 
 pub use combine::{Aggregate, Combination, Operation};
-pub(in crate::kv) use export::export;
+pub(in crate::kv) use export::{export, scored_item};
 pub use range::{Interval, LexBound, RangeQuery, ScoreBound};
 pub(super) use table::{Member, SortedSet};
 

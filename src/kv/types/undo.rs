@@ -1,0 +1,317 @@
+//! What `catstore undo` asks of a group: the state of keys and elements, and that a write depends on that state.
+//!
+//! Values are compared by their *digest*, the sum of a hash of each part. A sum does not depend on the order in which a hash
+//! or a set is stored, and can be continued page by page. It covers no deadlines and no delivery times.
+
+use super::export::{PageQuery, key_type};
+use super::{hash, sorted_set};
+use crate::api::{Item, JsonBytes, KeyType};
+use crate::encoding::codec::{self, Blob};
+use crate::error::{Error, ErrorCode, ErrorOutcome};
+use crate::kv::model::entry::{Instruction, encoding_error};
+use crate::kv::model::{Failure, Key, Keys, Reply, malformed};
+use crate::kv::txn::collection::dictionary::Dictionary;
+use crate::kv::txn::strings::blocks::visible_meta;
+use crate::kv::txn::{KeyEntry, Txn};
+use crate::store::record::CHUNK_SIZE;
+use serde::{Deserialize, Serialize};
+use smallvec::smallvec;
+
+/// The maximum number of items in a page.
+pub(in crate::kv) const PAGE_ITEMS: usize = 10_000;
+/// An inspection ends once it has done this many bytes of work.
+const INSPECTION_BYTES: u64 = 4 << 20;
+/// A write to a larger value is guarded by its version, because computing the digest would hold up other writes.
+const MAX_GUARDED_BYTES: u64 = 64 << 10;
+
+/// A key that exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyState {
+    pub key_type: KeyType,
+    pub version: u64,
+    /// The number of bytes in a string, or of live elements in a collection.
+    pub length: u64,
+    /// The size of what the digest covers.
+    pub bytes: u64,
+    /// The deadline of the key itself, in Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+    pub has_field_ttls: bool,
+    /// `None` if the value changed between two of its pages.
+    pub digest: Option<u128>,
+}
+
+impl KeyState {
+    /// Returns whether the values are known to be equal.
+    pub fn has_value_of(&self, other: &KeyState) -> bool {
+        self.digest.is_some() && self.digest == other.digest && self.key_type == other.key_type
+    }
+
+    /// Takes the element with this digest out of the length and the digest.
+    pub fn remove(&mut self, element_digest: u128) {
+        self.length = self.length.saturating_sub(1);
+        self.digest = self.digest.map(|digest| digest.wrapping_sub(element_digest));
+    }
+
+    fn add(&mut self, part_digest: u128, bytes: usize) {
+        self.bytes = self.bytes.saturating_add(bytes as u64);
+        self.digest = self.digest.map(|digest| digest.wrapping_add(part_digest));
+    }
+}
+
+/// A field of a hash, or a member of a set or of a sorted set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ElementState {
+    pub digest: u128,
+    /// In Unix milliseconds.
+    pub expires_at_ms: Option<u64>,
+}
+
+impl ElementState {
+    pub fn of(item: &Item) -> ElementState {
+        let expires_at_ms = if let Item::Field { expires_at_ms, .. } = item { *expires_at_ms } else { None };
+        ElementState { digest: digest_of_item(item), expires_at_ms }
+    }
+}
+
+/// What a write requires of its key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Guard {
+    Absent,
+    Version(u64),
+    /// The key has this value, and has a TTL if and only if this state has one.
+    Value(KeyState),
+    /// The key exists and has this deadline.
+    Deadline(Option<u64>),
+    /// The key exists and has this type, and its element `name` has this state.
+    Element {
+        key_type: KeyType,
+        name: Blob,
+        state: Option<ElementState>,
+    },
+}
+
+impl Guard {
+    /// Returns a guard that fails if the value changes. For a small value, it holds even if the TTL is renewed.
+    pub fn of(state: &KeyState) -> Guard {
+        if state.bytes <= MAX_GUARDED_BYTES { Guard::Value(*state) } else { Guard::Version(state.version) }
+    }
+
+    fn holds(&self, txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
+        let entry = txn.lookup(key)?;
+        Ok(match self {
+            Guard::Absent => !entry.exists(),
+            Guard::Version(version) => entry.version() == Some(*version),
+            Guard::Value(expected) => matches!(
+                read_value(txn, key, None)?,
+                Answer::Key(Some(state))
+                    if state.has_value_of(expected) && state.expires_at_ms.is_some() == expected.expires_at_ms.is_some()
+            ),
+            Guard::Deadline(deadline) => entry.exists() && deadline_of(txn, &entry) == *deadline,
+            Guard::Element { key_type, name, state } => {
+                type_of(&entry) == Some(*key_type) && element_state(txn, key, name)? == *state
+            }
+        })
+    }
+}
+
+/// What is asked about a key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Question {
+    /// Its state, either from the start, or continuing an earlier answer.
+    Key(Option<Box<PartialState>>),
+    /// The state of the element with this name.
+    Element(Blob),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    Key(Option<KeyState>),
+    /// The value has further pages.
+    Partial(Box<PartialState>),
+    Element(Option<ElementState>),
+}
+
+/// The state of the first pages of a value.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PartialState {
+    state: KeyState,
+    /// The number of bytes of a string, or of items of a collection, that have been read.
+    offset: u64,
+    cursor: Option<String>,
+}
+
+/// A step of a load that `catstore undo` sends.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum UndoCommand {
+    /// Replies with an encoded `Vec` of the [`Answer`]s to the first questions, and to at least one.
+    Inspect(Vec<(Key, Question)>),
+    /// Fails the transaction with [`ErrorCode::ConditionFailed`] unless the guard holds. Replies `OK`.
+    Require(Key, Guard),
+    /// Logs that the transaction belongs to the undo with this ID. Replies `OK`.
+    Tag(u64),
+}
+
+impl UndoCommand {
+    pub(super) fn keys(&self) -> Keys<'_> {
+        match self {
+            Self::Inspect(questions) => questions.iter().map(|(key, _)| key).collect(),
+            Self::Require(key, _) => smallvec![key],
+            Self::Tag(_) => Keys::new(),
+        }
+    }
+
+    pub(super) fn is_read(&self) -> bool {
+        match self {
+            Self::Inspect(_) => true,
+            Self::Require(..) | Self::Tag(_) => false,
+        }
+    }
+
+    pub(super) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        match self {
+            Self::Inspect(questions) => return answer(txn, questions),
+            Self::Require(key, guard) => {
+                if !guard.holds(txn, key)? {
+                    let error = Error::new(ErrorCode::ConditionFailed, "a key has changed since it was read");
+                    return Err(error.outcome(ErrorOutcome::NothingWritten).into());
+                }
+                if let Guard::Element { name, .. } = guard {
+                    txn.record_undone_element(key, name)?;
+                }
+            }
+            Self::Tag(id) => txn.push_instruction(Instruction::Undo(*id)),
+        }
+        Ok(Reply::Ok)
+    }
+}
+
+fn answer(txn: &mut Txn<'_>, questions: &[(Key, Question)]) -> Result<Reply, Failure> {
+    // These are not reads of an application, so they must not protect a key from eviction.
+    txn.count_hits(false);
+    let work_before = txn.budget.work_bytes();
+    let mut answers = Vec::new();
+    for (key, question) in questions {
+        answers.push(match question {
+            Question::Key(partial) => read_value(txn, key, partial.as_deref())?,
+            Question::Element(name) => Answer::Element(element_state(txn, key, name)?),
+        });
+        if txn.budget.work_bytes() - work_before >= INSPECTION_BYTES {
+            break;
+        }
+    }
+    txn.bulk(codec::encode(&answers).map_err(encoding_error)?.into())
+}
+
+/// Adds the next page of the value of `key` to its state. Returns [`Answer::Key`] or [`Answer::Partial`].
+pub(in crate::kv) fn read_value(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    partial: Option<&PartialState>,
+) -> Result<Answer, Failure> {
+    let entry = txn.lookup(key)?;
+    let Some(meta) = visible_meta(txn, &entry)? else { return Ok(Answer::Key(None)) };
+    let current = KeyState {
+        key_type: key_type(meta.value_type),
+        version: meta.version,
+        length: meta.collection.map_or(meta.size, |collection| collection.length),
+        bytes: 0,
+        expires_at_ms: deadline_of(txn, &entry),
+        has_field_ttls: meta.field_expiry.is_some(),
+        digest: Some(0),
+    };
+    let PartialState { mut state, mut offset, mut cursor } =
+        partial.cloned().unwrap_or(PartialState { state: current, offset: 0, cursor: None });
+    // A field that expires changes the length, but not the version.
+    if state.version != current.version || state.length != current.length {
+        return Ok(Answer::Key(Some(KeyState { digest: None, ..current })));
+    }
+
+    let is_complete = if current.key_type == KeyType::String {
+        let end = meta.size.min(offset.saturating_add(CHUNK_SIZE as u64));
+        let bytes = txn.read_range(&entry, offset..end)?;
+        txn.budget.charge_work(bytes.len() as u64)?;
+        state.add(digest_of(&(offset, &meta.content_type, &bytes)), bytes.len());
+        offset = end;
+        end == meta.size
+    } else {
+        let query = PageQuery { key: key.clone(), cursor, limit: PAGE_ITEMS, with_state: true };
+        let page = txn.with_scratch_memory(|txn| query.read(txn))?.ok_or_else(malformed)?;
+        txn.budget.charge_work(page.items.iter().map(Item::size).sum::<usize>() as u64)?;
+        for item in &page.items {
+            let digest = match (current.key_type, item) {
+                (KeyType::List, Item::Value(value)) => digest_of(&(offset, value)),
+                _ => digest_of_item(item),
+            };
+            state.add(digest, item.size());
+            offset = offset.saturating_add(1);
+        }
+        cursor = page.cursor;
+        cursor.is_none()
+    };
+    if is_complete {
+        Ok(Answer::Key(Some(state)))
+    } else {
+        Ok(Answer::Partial(Box::new(PartialState { state, offset, cursor })))
+    }
+}
+
+/// Returns the element `name` of `key`, if that is a hash, a set or a sorted set that has it.
+pub(in crate::kv) fn read_element(
+    txn: &mut Txn<'_>,
+    key: &Key,
+    name: &[u8],
+) -> Result<Option<Item>, Failure> {
+    let entry = txn.lookup(key)?;
+    match type_of(&entry) {
+        Some(KeyType::Hash) => hash::export_field(txn, entry, name),
+        Some(KeyType::Set) => {
+            let is_member = Dictionary::<true>::from_entry(txn, entry)?.contains(txn, name)?;
+            Ok(is_member.then(|| Item::Value(JsonBytes(name.to_vec()))))
+        }
+        Some(KeyType::SortedSet) => {
+            let score = sorted_set::SortedSet::from_entry(txn, entry)?.score(txn, name)?;
+            Ok(score.map(|score| sorted_set::scored_item(name, score)))
+        }
+        Some(KeyType::String | KeyType::List | KeyType::Stream) | None => Ok(None),
+    }
+}
+
+fn element_state(txn: &mut Txn<'_>, key: &Key, name: &[u8]) -> Result<Option<ElementState>, Failure> {
+    let item = txn.with_scratch_memory(|txn| read_element(txn, key, name))?;
+    Ok(item.as_ref().map(ElementState::of))
+}
+
+fn type_of(entry: &KeyEntry<'_>) -> Option<KeyType> {
+    entry.meta().map(|meta| key_type(meta.value_type))
+}
+
+fn deadline_of(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Option<u64> {
+    entry.expires().map(|time| time.saturating_add_signed(txn.wall_clock_offset()))
+}
+
+fn digest_of_item(item: &Item) -> u128 {
+    match item {
+        Item::Value(value) => digest_of(&("value", value)),
+        Item::Field { field, value, expires_at_ms: _ } => digest_of(&("field", field, value)),
+        Item::Scored { member, score } => digest_of(&("member", member, score)),
+        Item::Entry { id, fields } => digest_of(&("entry", id, fields)),
+        Item::Group { group, last_delivered_id, entries_read } => {
+            digest_of(&("group", group, last_delivered_id, entries_read))
+        }
+        Item::Consumer { group, consumer } => digest_of(&("consumer", group, consumer)),
+        Item::Pending { group, consumer, id, deliveries, delivered_at: _ } => {
+            digest_of(&("pending", group, consumer, id, deliveries))
+        }
+        Item::StreamState { last_id, entries_added, max_deleted_id } => {
+            digest_of(&("stream", last_id, entries_added, max_deleted_id))
+        }
+    }
+}
+
+fn digest_of(part: &impl Serialize) -> u128 {
+    let mut hasher = blake3::Hasher::new();
+    postcard::to_io(part, &mut hasher).expect("every part has a known length");
+    let mut digest = [0; 16];
+    hasher.finalize_xof().fill(&mut digest);
+    u128::from_le_bytes(digest)
+}
