@@ -212,7 +212,7 @@ test-import: setup
 
 test-backup: setup
 	@scripts/setup backup
-	CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_S3='$(CURDIR)/target/seaweedfs/bin/weed' \
+	CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_ROUNDS=20 CATSTORE_TEST_S3='$(CURDIR)/target/seaweedfs/bin/weed' \
 	    $(CHECKED_TEST) --test processes continuous_backup:: -- --include-ignored --nocapture --test-threads 1
 
 test-huge-collections: setup

@@ -5,6 +5,9 @@
 mod outages;
 mod proxy;
 
+mod undo;
+mod undo_model;
+
 use catstore_harness::background::{Background, PATIENCE};
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::collections::{Likeness, assert_alike, assert_same_keys, create_samples};
@@ -35,6 +38,14 @@ fn format(millis: i64) -> String {
         .unwrap()
         .format(&Rfc3339)
         .unwrap()
+}
+
+/// Returns a time that separates the writes so far from the following ones.
+fn moment() -> String {
+    sleep_ms(50);
+    let time = now();
+    sleep_ms(50);
+    format(time)
 }
 
 fn parse(text: &str) -> i64 {
@@ -599,22 +610,39 @@ fn five_gibibytes_pass_through_processes_of_half_a_gibibyte() {
             assert_eq!(client.call(&[&b"SET"[..], n.to_string().as_bytes(), &value(n)]), Value::ok())
         });
     };
-    fill(0..40_000);
+    let mebibytes: u64 = std::env::var("CATSTORE_TEST_MIB").map_or(5120, |size| size.parse().unwrap());
+    let count = mebibytes * 84_000 / 5120;
+    fill(0..count / 2);
     let archiver = limited(&["backup", "--follow", &repository.location, "--master", &source.address()]);
     repository.catch_up();
-    fill(40_000..84_000);
+    fill(count / 2..count);
     let script = "local v = string.rep('x', 1000) for i = 1, 200000 do redis.call('hset', 'large', i, v) end";
     assert_eq!(client.call(&["EVAL", script, "0"]), Value::Nil);
+    let from = moment();
+    assert_eq!(client.call(&["FLUSHDB"]), Value::ok());
+    let to = moment();
     repository.catch_up();
     archiver.signal(Signal::TERM);
     print!("{}", archiver.assert_exit(0));
+
+    let run = |node: &catstore_harness::Node, subcommand: &str, options: &[&str]| {
+        let started = now();
+        limited(&[&[subcommand, &repository.location, "--master", &node.address()], options].concat())
+            .assert_exit(0);
+        println!("{subcommand} {options:?} took {} ms", now() - started);
+    };
+    let check = |node: &catstore_harness::Node| {
+        let mut client = Redis::connect(node.port).unwrap();
+        (0..count).for_each(|n| assert!(client.call(&["GET", &n.to_string()]) == Value::Bulk(value(n))));
+        assert_eq!(client.query("HLEN large").unwrap(), Value::Integer(200_000));
+    };
+    run(&source, "history", &[]);
+    run(&source, "history", &["--db", "0", "--key", "large"]);
+    run(&source, "undo", &["--db", "0", "--from", &from, "--to", &to, "--yes"]);
+    check(&source);
     drop(source);
 
     let target = env.server(&[]);
-    let started = now();
-    limited(&["restore", &repository.location, "--master", &target.address()]).assert_exit(0);
-    println!("restored in {} ms: {}", now() - started, env.run_at(&target, &["status"]).text());
-    let mut client = Redis::connect(target.port).unwrap();
-    (0..84_000).for_each(|n| assert!(client.call(&["GET", &n.to_string()]) == Value::Bulk(value(n))));
-    assert_eq!(client.query("HLEN large").unwrap(), Value::Integer(200_000));
+    run(&target, "restore", &["--at", &from]);
+    check(&target);
 }

@@ -1,0 +1,215 @@
+//! `catstore history` finds a bad deploy, and `catstore undo` reverts it while the application keeps writing.
+
+use super::{Repository, format, moment, now};
+use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::watcher::EventStream;
+use catstore_harness::{Cluster, StopOnDrop, sleep_ms};
+use rustix::process::Signal;
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+const SESSIONS: Range<u64> = 0..3000;
+const DELETED_SESSIONS: Range<u64> = 0..2000;
+const LOGGED_OUT: Range<u64> = 2000..2300;
+const USERS: Range<u64> = 0..2000;
+const SPOILED: Range<u64> = 0..500;
+const DEBITED: Range<u64> = 250..1250;
+const DELETED_USERS: Range<u64> = 1900..2000;
+
+/// Runs `template` with each of `numbers` in the place of `#`.
+fn for_each(redis: &mut Redis, numbers: impl Iterator<Item = u64>, template: &str) -> Vec<Value> {
+    let commands: Vec<String> = numbers.map(|number| template.replace('#', &number.to_string())).collect();
+    let replies: Vec<Value> = commands.chunks(500).flat_map(|commands| redis.pipeline(commands)).collect();
+    assert_eq!(replies.iter().find(|reply| matches!(reply, Value::Error(_))), None, "{template}");
+    replies
+}
+
+/// Zooms into the chart until it shows the first burst of deletions alone. Returns its start and its end.
+fn find_window(cluster: &Cluster) -> [String; 2] {
+    const BURST: u64 = 2100;
+    let history = |options: &[&str]| {
+        cluster.run(&[&["history", "--db", "shop", "--json"], options].concat()).assert_exit(0).json()
+    };
+    let mut chart = history(&[]);
+    assert_eq!(chart["total"]["deleted"], BURST + 300, "{chart}");
+    for _ in 0..5 {
+        let mut deleted = 0;
+        let mut burst = Vec::new();
+        for bucket in chart["buckets"].as_array().unwrap() {
+            if bucket["deleted"] != 0 && deleted < BURST {
+                deleted += bucket["deleted"].as_u64().unwrap();
+                burst.push(bucket);
+            }
+        }
+        let window =
+            [&burst[0]["from"], &burst[burst.len() - 1]["to"]].map(|time| time.as_str().unwrap().to_owned());
+        chart = history(&["--from", &window[0], "--to", &window[1]]);
+        if chart["total"]["deleted"] == BURST && chart["total"]["created"] == 0 {
+            let prefixes = chart["prefixes"].as_array().unwrap();
+            assert!(
+                prefixes.iter().any(|row| row["prefix"] == "session:" && row["deleted"] == 2000),
+                "{chart}"
+            );
+            return window;
+        }
+    }
+    panic!("the chart does not isolate the deploy: {chart}");
+}
+
+#[test]
+fn bad_deploy_is_found_and_undone_and_later_writes_are_kept() {
+    let cluster = Cluster::start_with(&["--command-timeout", "60s"]);
+    cluster.run(&["database", "set", "1", "--name", "shop"]).assert_exit(0);
+    let [mut redis, mut visitor] = [(); 2].map(|()| {
+        let mut redis = Redis::connect(cluster.server.port).unwrap();
+        redis.query("SELECT 1").unwrap();
+        redis
+    });
+    for_each(&mut redis, USERS, "HSET user:# email #@example.com balance 100 visits 0");
+    for_each(&mut redis, SESSIONS, "SET session:# token-# EX 9000");
+    let repository = Repository::directory(&cluster.env);
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+
+    let stop = AtomicBool::new(false);
+    let visits = std::thread::scope(|scope| {
+        // Normal traffic includes one of the spoiled users.
+        let stopper = StopOnDrop(&stop);
+        let traffic = scope.spawn(|| {
+            let mut visits = 0;
+            while !stop.load(Ordering::Relaxed) {
+                visits += 1;
+                let replies = visitor.pipeline(&["HINCRBY user:0 visits 1", "EXPIRE session:2999 9000"]);
+                assert_eq!(replies, [Value::Integer(visits), Value::Integer(1)]);
+                sleep_ms(10);
+            }
+            visits
+        });
+
+        // The deploy, with half of the debits. The pause after it shows in the chart.
+        let begun = now();
+        for_each(&mut redis, DELETED_SESSIONS, "DEL session:#");
+        for_each(&mut redis, SPOILED, "HSET user:# email undefined");
+        for_each(&mut redis, DEBITED.step_by(2), "HINCRBY user:# balance -10");
+        for_each(&mut redis, DELETED_USERS, "DEL user:#");
+        sleep_ms(2000 + (now() - begun) as u64);
+        for_each(&mut redis, DEBITED.skip(1).step_by(2), "HINCRBY user:# balance -10");
+        for_each(&mut redis, LOGGED_OUT, "DEL session:#");
+        repository.catch_up();
+
+        // The operator looks, and nothing is written without consent.
+        let [from, to] = find_window(&cluster);
+        let changes = cluster.run(&["history", "--db", "shop", "--key", "user:7"]).assert_exit(0).text();
+        assert!(
+            ["email", "7@example.com", "undefined"].iter().all(|word| changes.contains(word)),
+            "{changes}"
+        );
+        let undo = |options: &[&str]| {
+            cluster.run(&[&["undo", "--db", "shop", "--from", &from, "--to", &to], options].concat())
+        };
+        assert_eq!(
+            undo(&["--only", "deleted", "--dry-run", "--json"]).assert_exit(0).json()["restored"],
+            2100
+        );
+        let unasked = undo(&["--only", "deleted"]);
+        assert!(unasked.code > 1 && unasked.stderr.contains("--yes"), "{unasked:?}");
+        assert_eq!(redis.query("DBSIZE").unwrap(), Value::Integer(2600));
+
+        assert!(undo(&["--only", "deleted", "--yes"]).assert_exit(0).text().contains("--run"));
+        let report =
+            undo(&["--prefix", "user:", "--field", "email", "--yes", "--json"]).assert_exit(0).json();
+        assert_eq!(report["reverted"], 500, "{report}");
+        drop(stopper);
+        traffic.join().unwrap()
+    });
+
+    for (number, user) in USERS.zip(for_each(&mut redis, USERS, "HMGET user:# email balance visits")) {
+        let balance = if DEBITED.contains(&number) { 90 } else { 100 };
+        let visits = if number == 0 { visits } else { 0 };
+        assert_eq!(user.text(), format!("{number}@example.com {balance} {visits}"));
+    }
+    for (number, session) in SESSIONS.zip(for_each(&mut redis, SESSIONS, "GET session:#")) {
+        let expected = if LOGGED_OUT.contains(&number) { String::new() } else { format!("token-{number}") };
+        assert_eq!(session.text(), expected);
+    }
+    let ttls = for_each(&mut redis, DELETED_SESSIONS, "TTL session:#");
+    assert!(ttls.iter().all(|ttl| matches!(ttl, Value::Integer(1..9000))));
+}
+
+#[test]
+fn wrong_ttls_are_undone_and_clients_notice_the_writes() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    let [mut redis, mut waiter] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
+    redis.pipeline(&["SET soon 1", "SET later 2", "HSET hash a 3 b 4", "HSET lone a 5", "RPUSH jobs job"]);
+    redis.pipeline(&["SET doomed 1 PX 1000", "HSETEX hash PX 1000 FIELDS 1 doomed 1", "SET logout 1"]);
+    let from = moment();
+    redis.pipeline(&["PEXPIRE soon 1", "PEXPIRE later 1000", "DEL jobs", "DEL doomed", "HDEL hash doomed"]);
+    redis.pipeline(&["HPEXPIRE hash 1000 FIELDS 1 a", "HPEXPIRE lone 1000 FIELDS 1 a", "DEL logout"]);
+    let to = moment();
+    sleep_ms(1000);
+    repository.catch_up();
+
+    waiter.send(b"BLPOP jobs 0\r\n").unwrap();
+    let mut watch = EventStream::open(cluster.server.port, "prefix=soon");
+    redis.pipeline(&["SET logout 1", "DEL logout"]);
+    let report = cluster.run(&["undo", "--db", "0", "--from", &from, "--to", &to, "--yes", "--json"]);
+    let report = report.assert_exit(1).json();
+    assert!(report["conflicts"] == 1 && report["conflict_examples"][0]["key"] == "logout", "{report}");
+    assert_eq!(waiter.read().unwrap().text(), "jobs job");
+    assert_eq!(watch.next_event().data["key"], "soon");
+    assert_eq!(cluster.server.get("/worker").json()["whole_uses"], serde_json::json!([]));
+    let values = redis.pipeline(&["MGET soon later", "HMGET hash a b", "HGET lone a", "HLEN hash", "DBSIZE"]);
+    assert_eq!(Value::Array(values).text(), "1 2 3 4 5 2 4");
+    let ttls = redis.pipeline(&["TTL soon", "TTL later", "HTTL hash FIELDS 1 a", "HTTL lone FIELDS 1 a"]);
+    assert_eq!(Value::Array(ttls).text(), "-1 -1 -1 -1");
+}
+
+#[test]
+fn window_that_the_repository_does_not_cover_is_refused() {
+    let cluster = Cluster::start();
+    let server = &cluster.server;
+    let other = cluster.env.server(&[]);
+    other.put("key", "bad");
+    server.put("key", "good");
+    let too_early = format(now() - 3_600_000);
+    let repository = Repository::directory(&cluster.env);
+    let archiver = repository.follow(&server.address(), &[]);
+    repository.catch_up();
+    let from = moment();
+    server.put("key", "bad");
+    let to = moment();
+    repository.catch_up();
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0);
+    cluster.run(&["backup", "--end"]).assert_exit(0);
+    server.put("unarchived", "1");
+    let _archiver = repository.follow(&server.address(), &[]);
+    repository.catch_up();
+    let after_gap = moment();
+    repository.catch_up();
+    assert_eq!(repository.periods().len(), 2);
+
+    let future = format(now() + 3_600_000);
+    let undo = |node, from: &str, to: &str| {
+        cluster
+            .env
+            .run_at(node, &["undo", &repository.location, "--db", "0", "--from", from, "--to", to, "--yes"])
+    };
+    for (node, from, to, problem) in [
+        (server, &too_early, &to, "chain"),
+        (server, &from, &future, "chain"),
+        (server, &from, &after_gap, "gap"),
+        (server, &to, &from, "--from"),
+        (&other, &from, &to, "cluster"),
+    ] {
+        let output = undo(node, from, to);
+        assert!(matches!(output.code, 2 | 4) && output.stderr.contains(problem), "{problem}: {output:?}");
+        node.assert_value("key", "bad");
+    }
+    undo(server, &from, &to).assert_exit(0);
+    server.assert_value("key", "good");
+    server.assert_value("unarchived", "1");
+}
