@@ -61,6 +61,9 @@ impl Restore<'_> {
             format_time(complete_until)
         );
         (self.report)(&source);
+        if cuts.len() > 1 {
+            self.objects.keep_downloads(self.scratch);
+        }
         let routes: Vec<Route<'_>> = cuts
             .into_iter()
             .map(|cut| Route::find(self.objects, cut, time))

@@ -1,16 +1,19 @@
 //! The objects of a repository, in a directory or in S3. All methods block, and wait out the failures of a bucket
 //! that may pass.
 
+mod cache;
 #[cfg(feature = "s3")]
 mod s3;
 
 use crate::encoding::text::sanitize;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
+use cache::Cache;
 use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
+use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -56,6 +59,7 @@ pub struct Objects {
     store: Store,
     runtime: Runtime,
     directory: Option<PathBuf>,
+    cache: Mutex<Option<Cache>>,
 }
 
 impl Objects {
@@ -87,7 +91,7 @@ impl Objects {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| unusable(&error))?;
         let directory = (!name.contains("://")).then(|| location.to_owned());
-        Ok(Objects { name, store, runtime, directory })
+        Ok(Objects { name, store, runtime, directory, cache: Mutex::new(None) })
     }
 
     /// Returns the location in a form that does not depend on the working directory.
@@ -145,7 +149,25 @@ impl Objects {
         self.runtime.block_on(self.fetch(path))
     }
 
+    /// Avoids downloading an object twice from now on, as far as `scratch` has room to spare.
+    pub(super) fn keep_downloads(&self, scratch: &Path) {
+        if self.is_remote() {
+            *self.cache.lock() = Cache::create(scratch);
+        }
+    }
+
     async fn fetch(&self, path: &str) -> Result<Bytes> {
+        if let Some(object) = self.cache.lock().as_ref().and_then(|cache| cache.get(path)) {
+            return Ok(object);
+        }
+        let object = self.fetch_from_store(path).await?;
+        if let Some(cache) = self.cache.lock().as_mut() {
+            cache.insert(path, &object);
+        }
+        Ok(object)
+    }
+
+    async fn fetch_from_store(&self, path: &str) -> Result<Bytes> {
         match &self.store {
             Store::Directory(files) => match download(files, &path.into(), path).await {
                 Ok(object) => object,
