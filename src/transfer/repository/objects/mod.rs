@@ -2,6 +2,7 @@
 //! that may pass.
 
 mod cache;
+mod directory;
 #[cfg(feature = "s3")]
 mod s3;
 
@@ -9,7 +10,7 @@ use crate::encoding::text::sanitize;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use cache::Cache;
-use futures_util::{StreamExt as _, TryStreamExt as _, future, stream};
+use futures_util::future;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
@@ -30,7 +31,7 @@ const READ_AHEAD_BYTES: u64 = 16 << 20;
 pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
 
 enum Store {
-    Directory(LocalFileSystem),
+    Directory(LocalFileSystem, PathBuf),
     #[cfg(feature = "s3")]
     Bucket(Box<s3::Bucket>),
 }
@@ -58,7 +59,6 @@ pub struct Objects {
     pub name: String,
     store: Store,
     runtime: Runtime,
-    directory: Option<PathBuf>,
     cache: Mutex<Option<Cache>>,
 }
 
@@ -85,13 +85,12 @@ impl Objects {
             None => {
                 std::fs::create_dir_all(location).map_err(|error| unusable(&error))?;
                 let files = LocalFileSystem::new_with_prefix(location).map_err(|error| unusable(&error))?;
-                Store::Directory(files.with_fsync(true).with_automatic_cleanup(true))
+                Store::Directory(files.with_fsync(true), location.to_owned())
             }
         };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| unusable(&error))?;
-        let directory = (!name.contains("://")).then(|| location.to_owned());
-        Ok(Objects { name, store, runtime, directory, cache: Mutex::new(None) })
+        Ok(Objects { name, store, runtime, cache: Mutex::new(None) })
     }
 
     /// Returns the location in a form that does not depend on the working directory.
@@ -102,14 +101,18 @@ impl Objects {
 
     /// Returns the location, unless it is a bucket.
     pub(super) fn directory(&self) -> Option<&Path> {
-        self.directory.as_deref()
+        match &self.store {
+            Store::Directory(_, root) => Some(root),
+            #[cfg(feature = "s3")]
+            Store::Bucket(_) => None,
+        }
     }
 
     /// Makes all requests to a bucket fail once `stop` has been set for `STOP_GRACE`.
     #[cfg_attr(not(feature = "s3"), expect(unused_variables))]
     pub fn stopped_by(mut self, stop: &Arc<AtomicBool>) -> Objects {
         match &mut self.store {
-            Store::Directory(_) => {}
+            Store::Directory(..) => {}
             #[cfg(feature = "s3")]
             Store::Bucket(bucket) => bucket.patience.stop = Arc::clone(stop),
         }
@@ -118,13 +121,13 @@ impl Objects {
 
     /// Returns whether each request takes a round trip, and costs money.
     pub(super) fn is_remote(&self) -> bool {
-        self.directory.is_none()
+        self.directory().is_none()
     }
 
     /// Says why requests are being repeated, if any are.
     pub(super) fn trouble(&self) -> Option<String> {
         match &self.store {
-            Store::Directory(_) => None,
+            Store::Directory(..) => None,
             #[cfg(feature = "s3")]
             Store::Bucket(bucket) => bucket.patience.trouble(),
         }
@@ -132,7 +135,9 @@ impl Objects {
 
     pub(super) fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
         match &self.store {
-            Store::Directory(files) => {
+            Store::Directory(files, root) => {
+                directory::check_no_link(root, path)
+                    .map_err(|error| self.directory_error("write to", &error))?;
                 let written = self.runtime.block_on(files.put(&path.into(), bytes.into()));
                 written.map(drop).map_err(|error| self.directory_error("write to", &error))
             }
@@ -169,7 +174,7 @@ impl Objects {
 
     async fn fetch_from_store(&self, path: &str) -> Result<Bytes> {
         match &self.store {
-            Store::Directory(files) => match download(files, &path.into(), path).await {
+            Store::Directory(files, _) => match download(files, &path.into(), path).await {
                 Ok(object) => object,
                 Err(object_store::Error::NotFound { .. }) => Err(missing(path)),
                 Err(error) => Err(self.directory_error("read", &error)),
@@ -226,12 +231,8 @@ impl Objects {
 
     fn walk(&self, visit: &mut dyn FnMut(Listed<'_>)) -> Result<()> {
         match &self.store {
-            Store::Directory(files) => {
-                let listing = files.list(None).try_for_each(|object| {
-                    visit(Listed::from(&object));
-                    future::ready(Ok(()))
-                });
-                self.runtime.block_on(listing).map_err(|error| self.directory_error("list", &error))
+            Store::Directory(_, root) => {
+                directory::list(root, visit).map_err(|error| self.directory_error("list", &error))
             }
             #[cfg(feature = "s3")]
             Store::Bucket(bucket) => self.runtime.block_on(bucket.list(visit)),
@@ -240,13 +241,8 @@ impl Objects {
 
     pub(super) fn delete(&self, paths: Vec<String>) -> Result<()> {
         match &self.store {
-            Store::Directory(files) => {
-                let paths = stream::iter(paths).map(|path| Ok(ObjectPath::from(path))).boxed();
-                let deletions = files.delete_stream(paths).map(|result| match result {
-                    Ok(_) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-                    Err(error) => Err(self.directory_error("delete from", &error)),
-                });
-                self.runtime.block_on(deletions.try_collect())
+            Store::Directory(_, root) => {
+                directory::delete(root, &paths).map_err(|error| self.directory_error("delete from", &error))
             }
             #[cfg(feature = "s3")]
             Store::Bucket(bucket) => self.runtime.block_on(bucket.delete(&paths)),
