@@ -89,6 +89,16 @@ pub fn format_seconds(count: u64) -> String {
     HumanDuration(Duration::from_secs(count)).to_string()
 }
 
+/// Quotes `text` as a single shell argument.
+pub fn shell_quote(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', "'\\''"))
+    }
+}
+
 /// Formats Unix milliseconds as in RFC 3339, for example `2027-01-31T12:00:00.250Z`.
 pub fn format_time(millis: u64) -> String {
     let Ok(time) = time::OffsetDateTime::from_unix_timestamp((millis / 1000) as i64) else {
@@ -149,6 +159,14 @@ pub fn printable(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn shell_arguments_are_quoted_when_needed() {
+        assert_eq!(shell_quote("/a/b-c.d"), "/a/b-c.d");
+        assert_eq!(shell_quote("a b"), "'a b'");
+        assert_eq!(shell_quote("a'b"), "'a'\\''b'");
+        assert_eq!(shell_quote(""), "''");
+    }
 
     #[test]
     fn keys_are_escaped_without_loss() {

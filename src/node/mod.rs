@@ -43,7 +43,7 @@ mod worker;
 pub use affinity::Affinity;
 pub use config::tls::NodeTls;
 pub use config::tokens::{TokenFile, Tokens};
-pub use config::{MasterOptions, NodeOptions, SentinelOptions, WorkerOptions, shell_quote};
+pub use config::{MasterOptions, NodeOptions, SentinelOptions, WorkerOptions};
 pub use config::{address, tokens};
 pub use copies::CopyCounter;
 pub use lifecycle::{Listener, run, wait_until};

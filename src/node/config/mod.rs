@@ -231,16 +231,6 @@ impl NodeOptions {
     }
 }
 
-/// Quotes `text` as a single shell argument.
-pub fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', "'\\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -281,14 +271,6 @@ mod tests {
         assert_eq!(node("0.0.0.0", Some("cats.example")).advertised_address(7, None), "cats.example:7");
         assert_eq!(node("0.0.0.0", Some("cats.example:80")).advertised_address(7, None), "cats.example:80");
         assert_eq!(node("0.0.0.0", None).advertised_address(7, Some("127.0.0.1:3000")), "127.0.0.1:7");
-    }
-
-    #[test]
-    fn shell_arguments_are_quoted_when_needed() {
-        assert_eq!(shell_quote("/a/b-c.d"), "/a/b-c.d");
-        assert_eq!(shell_quote("a b"), "'a b'");
-        assert_eq!(shell_quote("a'b"), "'a'\\''b'");
-        assert_eq!(shell_quote(""), "''");
     }
 
     fn options(host: &str, token: Option<&str>, insecure: bool) -> NodeOptions {

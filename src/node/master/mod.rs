@@ -11,7 +11,7 @@ pub mod recovery;
 pub mod requests;
 pub mod start;
 
-use super::config::{MasterOptions, address, shell_quote};
+use super::config::{MasterOptions, address};
 use super::peers::transport::Transport;
 use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::topology::TopologyMachine;
@@ -28,6 +28,7 @@ use crate::cluster::overview::{add_outcomes, critical_domains, describe_promotio
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
 use crate::cluster::topology::{DeltaSource, GroupHealth, Topology, TopologyReply};
+use crate::encoding::text::shell_quote;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
