@@ -89,6 +89,13 @@ pub fn format_seconds(count: u64) -> String {
     HumanDuration(Duration::from_secs(count)).to_string()
 }
 
+/// Formats seconds in the largest unit that divides them, as options take them, for example `90d`.
+pub fn format_exact_seconds(count: u64) -> String {
+    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
+    let (size, unit) = units.into_iter().find(|(size, _)| count.is_multiple_of(*size)).unwrap_or((1, 's'));
+    format!("{}{unit}", count / size)
+}
+
 /// Quotes `text` as a single shell argument.
 pub fn shell_quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);

@@ -142,9 +142,9 @@ class Fleet:
         self.must("backup", archive)
         now = time.time()
         wait_until("the archiver has caught up", lambda: self.archiver.restorable_until() > now)
-        for backup in [archive, self.archiver.repository]:
+        for backup, *options in [[archive], [self.archiver.repository, "--branch", self.archiver.branch()]]:
             Redis(self.scratch)("FLUSHALL")
-            self.rig.must([self.scratch], "restore", backup)
+            self.rig.must([self.scratch], "restore", backup, *options)
             assert acknowledged <= stored(self.scratch), f"{backup.name} lacks acknowledged writes"
 
     def catch_up(self, members):

@@ -241,10 +241,14 @@ class Archiver:
         shutil.rmtree(self.repository)
         self.keep_running()
 
+    def branch(self):
+        """Returns the ID of the newest branch, which a restore asks for after a promotion or a rollback."""
+        return re.findall(r", branch (\w+)", self.rig.must([], "restore", self.repository, "--list"))[-1]
+
     def restorable_until(self):
         """Returns the last moment that can be restored, in seconds since 1970."""
         self.keep_running()
-        moments = re.findall(r"\d{4}-\S+Z", self.rig.must([], "restore", self.repository, "--list"))
+        moments = re.findall(r"(?m)\d{4}-\S+Z$", self.rig.must([], "restore", self.repository, "--list"))
         return datetime.fromisoformat(moments[-1].replace("Z", "+00:00")).timestamp() if moments else 0
 
 

@@ -20,7 +20,6 @@ use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DEFAULT_KEEP: Duration = Duration::from_secs(7 * 24 * 3600);
 const MIN_KEEP: Duration = Duration::from_secs(5);
 
 /// Arguments of `catstore backup`.
@@ -37,9 +36,12 @@ pub struct Args {
     /// AWS_* variables, and the keys of a profile
     #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["file", "prefix"])]
     follow: Option<PathBuf>,
-    /// With --follow, how far back moments stay restorable [default: 7d]
+    /// With --follow, how far back moments stay restorable [default: as the repository records, or 7d for a new one]
     #[arg(long, value_name = "TIME", requires = "follow", value_parser = parse_keep)]
     keep: Option<Duration>,
+    /// Do not ask before a shorter --keep deletes moments
+    #[arg(short, long, requires = "follow")]
+    yes: bool,
     /// With --follow, begin by copying all keys again, for example because `restore` has found a damaged object
     #[arg(long, requires = "follow")]
     new_base: bool,
@@ -94,7 +96,10 @@ impl Args {
         archiver::archive(archiver::Settings {
             client: &client,
             objects: &Objects::open(repository)?.stopped_by(&stop),
-            keep: self.keep.unwrap_or(DEFAULT_KEEP),
+            keep: self.keep,
+            confirm_shortening: &|| {
+                if self.yes { Ok(()) } else { output::confirm("a shorter --keep", "Delete them?") }
+            },
             takes_new_bases: self.new_base,
             stop: &stop,
             progress: progress::bytes_bar,

@@ -3,4 +3,5 @@
 pub mod backup;
 mod destination;
 pub mod import;
+mod periods;
 pub mod restore;

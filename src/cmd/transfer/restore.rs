@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::archive::ArchiveReader;
 use crate::transfer::destination::Contents;
 use crate::transfer::loader::Rejection;
+use crate::transfer::repository::branches::parse_id;
 use crate::transfer::repository::catalog::LATEST;
 use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::recent::read_catalog;
@@ -37,6 +38,9 @@ pub struct Args {
     /// The moment to restore from a repository, such as 2027-01-31T12:00:00Z or '5m ago' [default: the latest]
     #[arg(long, value_name = "TIME", value_parser = parse_moment)]
     at: Option<u64>,
+    /// The branch of the repository to restore, if `restore` asks for one
+    #[arg(long, value_name = "ID", value_parser = parse_id)]
+    branch: Option<u32>,
     /// Show the periods that a repository can restore
     #[arg(long, conflicts_with_all = ["at", "prefix", "db", "if_absent", "into", "dry_run"])]
     list: bool,
@@ -79,13 +83,16 @@ impl Args {
         let path = self.file.as_deref().filter(|path| *path != "-");
         let name = path.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
         let repository = path.filter(|path| Objects::is_repository(path));
-        if repository.is_none() && (self.list || self.at.is_some()) {
-            return Err(Error::new(ErrorCode::Usage, format!("{name} is not a repository"))
-                .hint("--at and --list need the directory or the s3:// URL of `catstore backup --follow`"));
+        if repository.is_none() && (self.list || self.at.is_some() || self.branch.is_some()) {
+            return Err(Error::new(ErrorCode::Usage, format!("{name} is not a repository")).hint(
+                "--at, --branch and --list need the directory or the s3:// URL of `catstore backup --follow`",
+            ));
         }
         let connect = || (!self.dry_run).then(|| self.client.connect_patiently()).transpose();
         let (client, options, restored) = match repository {
-            Some(location) if self.list => return list(&Objects::open(location)?),
+            Some(location) if self.list => {
+                return super::periods::list(&Objects::open(location)?, self.branch);
+            }
             Some(location) => {
                 let client = connect()?;
                 let (options, restored) = self.restore_moment(&Objects::open(location)?, client.as_ref())?;
@@ -160,8 +167,9 @@ impl Args {
                 .hint("set TMPDIR to a directory with room for one group")
         })?;
         signals::remove_on_signal(scratch.path())?;
-        let catalog =
-            read_catalog(objects, client, self.at, &SlotSet::all(), |line| output::eprint_line(line))?;
+        let catalog = read_catalog(objects, self.branch, client, self.at, &SlotSet::all(), |line| {
+            output::eprint_line(line)
+        })?;
         let saved = match catalog.read_settings(objects, self.at.unwrap_or(LATEST)) {
             Err(error) if error.code() == ErrorCode::Corrupt => {
                 if !self.yes {
@@ -310,24 +318,6 @@ fn open_archive(path: Option<&Path>, name: &str) -> Result<(ArchiveReader<'stati
         bar.suspend(|| output::eprint_line(format!("{name}: {origin}")));
     }
     Ok((archive, bar))
-}
-
-fn list(objects: &Objects) -> Result<()> {
-    let catalog = read_catalog(objects, None, None, &SlotSet::all(), |_| {})?;
-    let periods = catalog.periods(&SlotSet::all());
-    let rows = periods.iter().map(|period| {
-        format!("{}\t{}", text::format_time(*period.start()), text::format_time(*period.end()))
-    });
-    let table = if periods.is_empty() {
-        "no moment can be restored yet\n".to_owned()
-    } else {
-        text::format_table("FROM\tTO", &[], rows)
-    };
-    let cluster = text::or_dash(catalog.cluster.as_ref());
-    output::write(format!("cluster {cluster}, {}\n{table}", text::format_bytes(catalog.size)).as_bytes())?;
-    let Some((last, others)) = catalog.problems.split_last() else { return Ok(()) };
-    others.iter().for_each(output::eprint_line);
-    Err(last.clone())
 }
 
 fn report_rejection(Rejection { key, reason }: &Rejection) {

@@ -273,7 +273,7 @@ impl StateMachine for Keyspace {
     }
 
     fn archived(&self) -> Option<u64> {
-        self.applied.control.archive.as_ref().map(|hold| hold.released)
+        self.applied.control.archive.as_ref().filter(|hold| !hold.is_restored).map(|hold| hold.released)
     }
 
     fn fork(&mut self) -> Keyspace {

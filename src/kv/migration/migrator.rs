@@ -209,7 +209,7 @@ impl Migrator {
         let databases = states.filter(|(database, _)| slots.overlaps(&database_slots(*database))).collect();
         let source =
             Source { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
-        let is_archived = inputs.control.archive.is_some();
+        let is_archived = inputs.control.archive.as_ref().is_some_and(|hold| !hold.is_restored);
         let whole_uses = inputs.control.whole_uses.clone();
         Step::Import(Import {
             id,

@@ -23,6 +23,10 @@ pub struct ArchiveHold {
     pub flushes: u64,
     /// The absolute path or the URL of the repository, once the archiver has reported it.
     pub repository: Option<String>,
+    /// The last session of an archiver there, which the next one continues.
+    pub session: Option<u32>,
+    /// Whether the cluster was restored from that session, and has not been archived since. Nothing is retained meanwhile.
+    pub is_restored: bool,
     /// What the archiver fails to do.
     pub problem: Option<String>,
 }

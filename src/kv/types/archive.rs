@@ -2,6 +2,7 @@
 
 use crate::access::Role;
 use crate::encoding::codec;
+use crate::encoding::text::shell_quote;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{ArchiveHold, Failure, Reply};
 use crate::kv::txn::Txn;
@@ -36,6 +37,7 @@ pub enum HoldAction {
     /// Texts of more than [`MAX_REPORT_BYTES`] are left out.
     Report {
         repository: String,
+        session: u32,
         problem: Option<String>,
     },
     /// Asks the archiver to write what it has, even if the group is idle. This needs no lease.
@@ -44,6 +46,11 @@ pub enum HoldAction {
     Pause,
     /// Removes the hold.
     End,
+    /// Records where the cluster was restored from, unless the group has a backup already.
+    Inherit {
+        repository: String,
+        session: u32,
+    },
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +77,7 @@ impl HoldCommand {
             return HoldReply::Busy;
         }
         let renewed = ArchiveHold { archiver: self.archiver, renewed: txn.now(), ..old.clone() };
+        let fits = |text: &String| text.len() <= MAX_REPORT_BYTES;
         let new = match self.action.clone() {
             HoldAction::Advance { seen, .. } if seen > index => return HoldReply::Diverged,
             HoldAction::Renew => Some(renewed),
@@ -81,19 +89,33 @@ impl HoldCommand {
             }),
             HoldAction::Restart => Some(ArchiveHold { released: index, is_from_empty: false, ..renewed }),
             HoldAction::CountGap => Some(ArchiveHold { gaps: old.gaps + 1, ..renewed }),
-            HoldAction::Report { repository, problem } => {
-                let fits = |text: &String| text.len() <= MAX_REPORT_BYTES;
-                Some(ArchiveHold {
-                    repository: Some(repository).filter(fits),
-                    problem: problem.filter(fits),
-                    ..renewed
-                })
-            }
+            HoldAction::Report { repository, session, problem } => Some(ArchiveHold {
+                repository: Some(repository).filter(fits),
+                session: Some(session),
+                is_restored: false,
+                problem: problem.filter(fits),
+                ..renewed
+            }),
             HoldAction::Flush => {
                 txn.control().archive.clone().map(|old| ArchiveHold { flushes: old.flushes + 1, ..old })
             }
             HoldAction::Pause => txn.control().archive.clone().map(|old| ArchiveHold { archiver: 0, ..old }),
             HoldAction::End => None,
+            HoldAction::Inherit { .. } if old.restorable.is_some() => Some(old),
+            HoldAction::Inherit { repository, session } => {
+                let problem = format!(
+                    "there has been no backup since the restore; run `catstore backup --follow {}`",
+                    shell_quote(&repository)
+                );
+                Some(ArchiveHold {
+                    repository: Some(repository).filter(fits),
+                    session: Some(session),
+                    is_restored: true,
+                    problem: Some(problem).filter(fits),
+                    is_from_empty: false,
+                    ..txn.new_archive_hold()
+                })
+            }
         };
         txn.control_mut().archive = new.clone();
         HoldReply::Done(new.unwrap_or_default())

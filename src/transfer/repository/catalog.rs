@@ -1,9 +1,9 @@
-//! What a repository holds, and which of it a moment needs. Only the methods that take [`Objects`] perform I/O.
+//! What one branch of a repository holds, and which of it a moment needs. Only the methods that take [`Objects`] perform I/O.
 //!
 //! The state of a group *at* a moment is the one before the entry with which its clock [reaches](crossing) that time. A chain
 //! therefore covers the moments after its base, up to and including the time of its last entry.
 
-use super::format::{self, Base, FORMAT, MANIFEST_NAME, MARKER_PATH, Marker, Segment, TimelineId};
+use super::format::{self, Base, Segment, TimelineId};
 use super::objects::{Objects, damaged};
 use super::settings::{self, Record};
 use crate::api::SlotSet;
@@ -17,6 +17,9 @@ use std::ops::RangeInclusive;
 pub const LATEST: u64 = u64::MAX;
 /// While a clock runs normally, the segments of a busy group are closer than this, in milliseconds.
 pub(super) const MAX_CLOCK_STEP_MS: u64 = 5000;
+
+/// The sizes of the parts of a base by their numbers, and that of its manifest under `None`.
+type BaseObjects = BTreeMap<Option<usize>, u64>;
 
 /// An entry in which a group acquires or releases slots.
 #[derive(Debug, Clone)]
@@ -33,15 +36,13 @@ struct Handover {
 pub(super) struct Timeline {
     /// In log order. An archiver that has been replaced may have added a segment that nothing follows.
     pub segments: Vec<Segment>,
-    /// The last segments, if they have overtaken an upload that has not finished, and perhaps never will.
-    premature: Vec<Segment>,
     /// Oldest first.
-    bases: Vec<Base>,
+    pub bases: Vec<Base>,
     handovers: Vec<Handover>,
     /// The last entry that has been archived, even if its segment is damaged.
     last: u64,
-    /// The paths and the sizes of the objects in the directory of each base, by its index.
-    base_objects: BTreeMap<u64, BTreeMap<String, u64>>,
+    /// The objects of each base, by its index and its session.
+    pub base_objects: BTreeMap<(u64, u32), BaseObjects>,
     /// The stretches of segments that follow one another.
     runs: Vec<Vec<Segment>>,
 }
@@ -102,8 +103,19 @@ pub(super) struct Cut<'a> {
 
 #[derive(Debug, Default)]
 pub struct Catalog {
-    /// The ID of the cluster, unless nothing has been archived yet.
+    /// The repository, for messages.
+    pub(super) location: String,
+    /// The ID of the cluster, unless its record has been lost.
     pub cluster: Option<String>,
+    /// The ID of the branch, which is that of its last session.
+    pub branch: u32,
+    /// Whether that ID was given, and whether a later session has taken over from it.
+    pub(super) is_chosen: bool,
+    pub(super) is_continued: bool,
+    /// The branch that the cluster was restored from.
+    pub restored_from: Option<u32>,
+    /// How far back moments stay restorable, or 0 if that is unknown.
+    pub keep_ms: u64,
     /// The size of all objects, in bytes.
     pub size: u64,
     /// The objects that are missing or damaged, as far as that shows without reading everything.
@@ -114,13 +126,6 @@ pub struct Catalog {
 }
 
 impl Catalog {
-    /// Lists the objects, and reads the manifests and the handovers.
-    pub fn read(objects: &Objects) -> Result<Catalog> {
-        // A listing can miss an object that is written meanwhile.
-        let catalog = Catalog::read_once(objects)?;
-        if catalog.problems.is_empty() { Ok(catalog) } else { Catalog::read_once(objects) }
-    }
-
     /// Reads the settings of the databases at `time`, in Unix milliseconds.
     ///
     /// # Errors
@@ -130,39 +135,15 @@ impl Catalog {
         settings::read_at(&self.records, time, objects)
     }
 
-    fn read_once(objects: &Objects) -> Result<Catalog> {
-        let mut catalog = Catalog::default();
-        let mut has_marker = false;
-        objects.list(|path, size| {
-            has_marker |= path == MARKER_PATH;
-            catalog.add(path, size);
-            catalog.records.extend(Record::parse(path));
-        })?;
-        if has_marker || !catalog.timelines.is_empty() {
-            let cluster = read_owner(objects)?;
-            catalog.timelines.retain(|id, _| id.cluster == format::cluster_tag(&cluster));
-            catalog.records.retain(|record| record.cluster == format::cluster_tag(&cluster));
-            catalog.records.sort();
-            catalog.cluster = Some(cluster);
-        }
-        for (id, timeline) in &mut catalog.timelines {
+    /// Reads the manifests and the handovers, after the names of all objects have been added.
+    pub(super) fn read_details(&mut self, objects: &Objects) -> Result<()> {
+        self.records.sort();
+        for (id, timeline) in &mut self.timelines {
             timeline.set_aside_premature();
-            timeline.read_details(*id, objects, &mut catalog.problems)?;
+            timeline.read_details(*id, objects, &mut self.problems)?;
         }
-        catalog.link();
-        Ok(catalog)
-    }
-
-    fn add(&mut self, path: &str, size: u64) {
-        let Some((id, directory, name)) = TimelineId::parse(path) else { return };
-        let timeline = self.timelines.entry(id).or_default();
-        match directory.strip_prefix("base-").and_then(|index| index.parse().ok()) {
-            Some(index) => {
-                timeline.base_objects.entry(index).or_default().insert(path.to_owned(), size);
-            }
-            None => timeline.segments.extend(Segment::parse(name, size)),
-        }
-        self.size += size;
+        self.link();
+        Ok(())
     }
 
     fn link(&mut self) {
@@ -179,7 +160,11 @@ impl Catalog {
             timeline.handovers.iter_mut().for_each(|handover| handover.time = times[&handover.migration]);
             timeline.handovers.sort_by_key(|handover| handover.index);
             timeline.link();
-            let mut last = timeline.bases.first().map(|base| base.index);
+            // Objects that have expired may remain in part, because another branch needs them.
+            let end = timeline.segments.last().map_or(0, |segment| segment.until);
+            let is_old = |base: &&Base| self.keep_ms > 0 && base.time.saturating_add(self.keep_ms) < end;
+            let mut last =
+                timeline.bases.iter().rfind(is_old).or(timeline.bases.first()).map(|base| base.index);
             for run in &timeline.runs {
                 if let Some(last) = last.filter(|last| last + 1 < run[0].first) {
                     let detail = format!(
@@ -198,6 +183,11 @@ impl Catalog {
     pub(super) fn chains(&self) -> Vec<Chain<'_>> {
         let mut chains = Vec::new();
         for (id, timeline) in &self.timelines {
+            // After a loss, the state that includes the very last entry needs a moment too.
+            let precedes_loss = self
+                .timelines
+                .keys()
+                .any(|later| later.group == id.group && later > id && later.cause.loses_writes());
             for base in &timeline.bases {
                 let follows = |run: &&Vec<Segment>| {
                     run[0].first <= base.index + 1 && base.index < run[run.len() - 1].last
@@ -209,6 +199,7 @@ impl Catalog {
                     .map(|segment| segment.until)
                     .rfind(|until| *until > 0)
                     .unwrap_or(base.time);
+                let until = until + u64::from(precedes_loss);
                 chains.push(Chain { timeline: *id, base, segments, until, handovers: &timeline.handovers });
             }
         }
@@ -245,40 +236,9 @@ impl Catalog {
         periods
     }
 
-    /// Returns the objects that no moment of the last `keep` milliseconds needs, apart from the ends of the `open` timelines.
-    /// The manifests come first, separately. No base may be under way.
-    pub(super) fn expired(&self, now: u64, keep: u64, open: &[TimelineId]) -> [Vec<String>; 2] {
-        // A single wrong clock deletes nothing, and neither does the time that passes while nothing is archived.
-        let cutoff = self
-            .periods(&SlotSet::all())
-            .last()
-            .map_or(0, |period| now.min(*period.end()).saturating_sub(keep));
-        let chains = self.chains();
-        let first_moment = chains.iter().map(|chain| chain.base.time).min().unwrap_or(0);
-        let mut paths = settings::expired(&self.records, first_moment.min(cutoff));
-        for (id, timeline) in &self.timelines {
-            let is_over = !open.contains(id)
-                && cutoff > 0
-                && timeline.segments.iter().all(|segment| segment.until < cutoff);
-            let oldest = chains.iter().rfind(|chain| chain.timeline == *id && chain.base.time < cutoff);
-            let first_needed = if is_over { u64::MAX } else { oldest.map_or(0, |chain| chain.base.index) };
-            let is_incomplete =
-                |objects: &BTreeMap<String, u64>| !objects.keys().any(|path| path.ends_with(MANIFEST_NAME));
-            let bases = timeline
-                .base_objects
-                .iter()
-                .filter(|(index, objects)| **index < first_needed || is_incomplete(objects));
-            paths.extend(bases.flat_map(|(_, objects)| objects.keys().cloned()));
-            paths.extend(
-                timeline
-                    .segments
-                    .iter()
-                    .chain(&timeline.premature)
-                    .filter(|segment| segment.last <= first_needed)
-                    .map(|segment| segment.path(*id)),
-            );
-        }
-        paths.into_iter().partition(|path| path.ends_with(MANIFEST_NAME)).into()
+    /// Returns the last moment at which all slots can be restored, or 0.
+    pub(super) fn last_moment(&self) -> u64 {
+        self.periods(&SlotSet::all()).last().map_or(0, |period| *period.end())
     }
 }
 
@@ -288,7 +248,7 @@ impl Timeline {
         self.segments.sort_by_key(|segment| segment.last);
         let settled = self.segments.iter().map(Segment::settled).max().unwrap_or(0);
         // The segments before it may have expired.
-        let oldest_base = self.base_objects.keys().next().copied().unwrap_or(0);
+        let oldest_base = self.base_objects.keys().next().map(|(index, _)| *index).unwrap_or(0);
         while let Some((last, earlier)) = self.segments.split_last() {
             let start = last.settled().max(oldest_base);
             let mut first = last;
@@ -300,7 +260,7 @@ impl Timeline {
             if first.first <= start.saturating_add(1) {
                 break;
             }
-            self.premature.extend(self.segments.pop());
+            self.segments.pop();
         }
         self.last = settled.max(self.segments.last().map_or(0, |segment| segment.last));
     }
@@ -314,9 +274,9 @@ impl Timeline {
             }
             result => result.map(|()| true),
         };
-        for (index, listed) in &self.base_objects {
-            let path = id.base_path(*index, MANIFEST_NAME);
-            if listed.contains_key(&path) {
+        for ((index, session), listed) in &self.base_objects {
+            let path = id.base_path(*index, *session, None);
+            if listed.contains_key(&None) {
                 tolerate(read_base(id, &path, listed, objects).map(|base| self.bases.push(base)))?;
             }
         }
@@ -359,28 +319,12 @@ impl Timeline {
     }
 }
 
-/// Returns the ID of the cluster that the repository belongs to.
-pub(super) fn read_owner(objects: &Objects) -> Result<String> {
-    let object = objects.get(MARKER_PATH).map_err(|error| error.context(&objects.name))?;
-    let marker: Marker = format::unseal(MARKER_PATH, &object)?;
-    if marker.format < FORMAT {
-        let detail = format!(
-            "{} was written by an older catstore, whose log entries this one cannot read",
-            objects.name
-        );
-        return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
-            "restore it with that version, and carry the keys over with `catstore backup FILE`; archive to a new repository",
-        ));
-    }
-    if marker.format > FORMAT { Err(format::newer_format()) } else { Ok(marker.cluster) }
-}
-
 /// Reads the manifest at `path`, and checks that its parts are `listed` with their sizes.
-fn read_base(id: TimelineId, path: &str, listed: &BTreeMap<String, u64>, objects: &Objects) -> Result<Base> {
+fn read_base(id: TimelineId, path: &str, listed: &BaseObjects, objects: &Objects) -> Result<Base> {
     let base: Base = format::unseal(path, &objects.get(path)?)?;
     for (number, part) in base.parts.iter().enumerate() {
-        let path = id.part_path(base.index, number);
-        match listed.get(&path) {
+        let path = id.part_path(&base, number);
+        match listed.get(&Some(number)) {
             None => return Err(damaged(&path, "is missing")),
             Some(size) if *size != part.size => return Err(damaged(&path, "has the wrong size")),
             Some(_) => {}
@@ -392,6 +336,12 @@ fn read_base(id: TimelineId, path: &str, listed: &BTreeMap<String, u64>, objects
 /// Returns what restores `wanted` at `time`, or `None` if some slot has no owner then. Of a group's chains that cover the time,
 /// the last is used.
 pub(super) fn plan<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> Option<Vec<Cut<'a>>> {
+    let (cuts, missing) = assign(chains, time, wanted);
+    missing.is_empty().then_some(cuts)
+}
+
+/// Returns what restores as much of `wanted` as possible at `time`, and the slots that have no owner then.
+pub(super) fn assign<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> (Vec<Cut<'a>>, SlotSet) {
     let covering =
         chains.iter().filter(|chain| time == LATEST || chain.base.time < time && time <= chain.until);
     let newest: BTreeMap<u32, &Chain<'a>> = covering.map(|chain| (chain.timeline.group, chain)).collect();
@@ -423,7 +373,7 @@ pub(super) fn plan<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> Opt
         missing = missing.difference(&slots);
     }
     cuts.retain(|cut| !cut.slots.is_empty());
-    missing.is_empty().then_some(cuts)
+    (cuts, missing)
 }
 
 fn intersection(left: &SlotSet, right: &SlotSet) -> SlotSet {
@@ -431,21 +381,26 @@ fn intersection(left: &SlotSet, right: &SlotSet) -> SlotSet {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::api::SlotSpan;
+    use crate::transfer::repository::format::Cause;
 
-    const SOURCE: TimelineId = TimelineId { cluster: 0, group: 0, number: 1 };
-    const TARGET: TimelineId = TimelineId { cluster: 0, group: 1, number: 1 };
+    pub(in super::super) const SOURCE: TimelineId = TimelineId { group: 0, number: 1, cause: Cause::Start };
+    const TARGET: TimelineId = TimelineId { group: 1, number: 1, cause: Cause::Start };
 
     /// Entry `n` has the time `10 * n`, and a segment has ten entries.
-    fn timeline(segments: impl IntoIterator<Item = u64>, bases: &[(u64, SlotSet)]) -> Timeline {
+    pub(in super::super) fn timeline(
+        segments: impl IntoIterator<Item = u64>,
+        bases: &[(u64, SlotSet)],
+    ) -> Timeline {
         let segment = |number: u64| Segment {
             first: 10 * number + 1,
             last: 10 * number + 10,
             until: 100 * number + 100,
             previous: number,
             hash: number + 1,
+            session: 0,
             pending: 0,
             has_handover: false,
             size: 1,
@@ -459,15 +414,11 @@ mod tests {
         Timeline {
             segments: segments.into_iter().map(segment).collect(),
             bases: bases.iter().map(base).collect(),
-            base_objects: bases
-                .iter()
-                .map(|(index, _)| (*index, [(format!("{index}/{MANIFEST_NAME}"), 1)].into()))
-                .collect(),
             ..Timeline::default()
         }
     }
 
-    fn catalog(timelines: impl Into<BTreeMap<TimelineId, Timeline>>) -> Catalog {
+    pub(in super::super) fn catalog(timelines: impl Into<BTreeMap<TimelineId, Timeline>>) -> Catalog {
         let mut catalog = Catalog { timelines: timelines.into(), ..Catalog::default() };
         catalog.link();
         catalog
@@ -541,12 +492,5 @@ mod tests {
                 assert_eq!(found.position, position, "{error}");
             }
         }
-    }
-
-    #[test]
-    fn only_whole_chains_expire_and_never_the_last() {
-        let catalog = catalog([(SOURCE, timeline(0..6, &[(0, SlotSet::all()), (25, SlotSet::all())]))]);
-        let counts = |cutoff| catalog.expired(cutoff, 0, &[]).map(|paths| paths.len());
-        assert_eq!([counts(250), counts(251), counts(u64::MAX)], [[0, 0], [1, 2], [1, 2]]);
     }
 }

@@ -12,35 +12,76 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 pub(super) const MARKER_PATH: &str = "repository.json";
-pub(super) const MANIFEST_NAME: &str = "manifest.json";
+const MANIFEST_NAME: &str = "manifest.json";
 /// The version of this layout. Rows and entries have versions of their own.
-pub(super) const FORMAT: u32 = 2;
+pub(super) const FORMAT: u32 = 3;
 const HANDOVER_SUFFIX: &str = ".handover";
 
-/// Says whose repository this is.
+/// Says which layout a repository has.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Marker {
     pub format: u32,
-    pub cluster: String,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TimelineId {
-    /// See [`cluster_tag`]. It is part of every path, and so of every hash.
-    pub cluster: u32,
     pub group: u32,
     /// Counted from 1 within the group.
     pub number: u32,
+    pub cause: Cause,
 }
 
-/// Abbreviates the ID of a cluster.
-pub(super) fn cluster_tag(cluster: &str) -> u32 {
-    hash(cluster, &[]) as u32
+/// Why a timeline began.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    Start,
+    Gap,
+    Damage,
+    Promotion,
+    Reset,
+    Rollback,
+}
+
+impl Cause {
+    const ALL: [Cause; 6] =
+        [Cause::Start, Cause::Gap, Cause::Damage, Cause::Promotion, Cause::Reset, Cause::Rollback];
+
+    fn name(self) -> &'static str {
+        match self {
+            Cause::Start => "start",
+            Cause::Gap => "gap",
+            Cause::Damage => "damage",
+            Cause::Promotion => "promotion",
+            Cause::Reset => "reset",
+            Cause::Rollback => "rollback",
+        }
+    }
+
+    /// Returns whether the group may lack writes that the timeline before has.
+    pub fn loses_writes(self) -> bool {
+        match self {
+            Cause::Start | Cause::Gap | Cause::Damage => false,
+            Cause::Promotion | Cause::Reset | Cause::Rollback => true,
+        }
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
+            Cause::Start => "its backup began",
+            Cause::Gap => "its replicas discarded entries that were not archived",
+            Cause::Damage => "objects of the repository were missing or damaged",
+            Cause::Promotion => "one of its replicas was promoted",
+            Cause::Reset => "it was reset",
+            Cause::Rollback => "it was rolled back or copied",
+        })
+    }
 }
 
 impl fmt::Display for TimelineId {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "group-{}/{:06}-{:08x}", self.group, self.number, self.cluster)
+        write!(formatter, "group-{}/{:06}-{}", self.group, self.number, self.cause.name())
     }
 }
 
@@ -49,21 +90,23 @@ impl TimelineId {
     pub fn parse(path: &str) -> Option<(TimelineId, &str, &str)> {
         let [group, number, directory, name] =
             path.strip_prefix("group-")?.split('/').collect::<Vec<_>>().try_into().ok()?;
-        let (number, cluster) = number.split_once('-')?;
-        let cluster = u32::from_str_radix(cluster, 16).ok()?;
+        let (number, cause) = number.split_once('-')?;
+        let cause = Cause::ALL.into_iter().find(|known| known.name() == cause)?;
         Some((
-            TimelineId { cluster, group: group.parse().ok()?, number: number.parse().ok()? },
+            TimelineId { group: group.parse().ok()?, number: number.parse().ok()?, cause },
             directory,
             name,
         ))
     }
 
-    pub fn base_path(self, index: u64, name: &str) -> String {
-        format!("{self}/base-{index:012}/{name}")
+    /// Returns the path of a part of a base, or else of its manifest.
+    pub fn base_path(self, index: u64, session: u32, part: Option<usize>) -> String {
+        let name = part.map_or_else(|| MANIFEST_NAME.to_owned(), |number| format!("{number:06}"));
+        format!("{self}/base-{index:012}-{session:08x}/{name}")
     }
 
-    pub fn part_path(self, index: u64, number: usize) -> String {
-        self.base_path(index, &format!("{number:06}"))
+    pub fn part_path(self, base: &Base, number: usize) -> String {
+        self.base_path(base.index, base.session, Some(number))
     }
 }
 
@@ -77,6 +120,7 @@ pub(super) struct Base {
     pub parts: Vec<Part>,
     /// The [cluster version](crate::version) just after its snapshot was taken.
     pub version: u32,
+    pub session: u32,
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -100,6 +144,7 @@ pub(super) struct Segment {
     pub until: u64,
     pub previous: u64,
     pub hash: u64,
+    pub session: u32,
     /// How many of the entries before it were still being uploaded when its own upload began.
     pub pending: u64,
     /// Whether the group's slots change in it.
@@ -119,7 +164,8 @@ impl Segment {
         let stem = name.strip_suffix(HANDOVER_SUFFIX);
         let name = stem.unwrap_or(name);
         let (name, pending) = name.split_once('_').unwrap_or((name, "0"));
-        let [first, last, until, previous, hash] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
+        let [first, last, until, previous, hash, session] =
+            name.split('-').collect::<Vec<_>>().try_into().ok()?;
         let [first, last, until] =
             [first, last, until].map(|digits| digits.parse::<i64>().ok().map(i64::unsigned_abs));
         let [previous, hash] = [previous, hash].map(|digits| u64::from_str_radix(digits, 16).ok());
@@ -130,6 +176,7 @@ impl Segment {
             until: until?,
             previous: previous?,
             hash: hash?,
+            session: u32::from_str_radix(session, 16).ok()?,
             pending: pending.parse().ok()?,
             has_handover,
             size,
@@ -143,10 +190,12 @@ impl Segment {
     }
 
     pub fn path(&self, timeline: TimelineId) -> String {
-        let Segment { first, last, until, previous, hash, .. } = self;
+        let Segment { first, last, until, previous, hash, session, .. } = self;
         let pending = if self.pending > 0 { format!("_{}", self.pending) } else { String::new() };
         let suffix = if self.has_handover { HANDOVER_SUFFIX } else { "" };
-        format!("{timeline}/log/{first:012}-{last:012}-{until}-{previous:016x}-{hash:016x}{pending}{suffix}")
+        format!(
+            "{timeline}/log/{first:012}-{last:012}-{until}-{previous:016x}-{hash:016x}-{session:08x}{pending}{suffix}"
+        )
     }
 
     /// Returns the object for `contents`, and sets the hash and the size.

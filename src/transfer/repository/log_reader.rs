@@ -1,6 +1,6 @@
 //! Reads the log of a group from whichever member has it, and notices when it no longer continues what was read before.
 
-use super::format::hash;
+use super::format::{Cause, hash};
 use crate::api::GroupView;
 use crate::client::Client;
 use crate::encoding::codec::{self, Blob};
@@ -15,11 +15,9 @@ const MAX_UNCHECKED: Duration = Duration::from_secs(1);
 pub(super) enum Read {
     Entries(Vec<Blob>),
     /// The log cannot be continued, for this reason.
-    Broken(&'static str),
+    Broken(Cause),
     Unavailable(Error),
 }
-
-pub(super) const ROLLED_BACK: &str = "the group has been rolled back";
 
 pub(super) struct LogReader {
     pub incarnation: u64,
@@ -50,7 +48,10 @@ impl LogReader {
                 .and_then(decode::<LogPage>);
             match page {
                 Ok(page) if page.incarnation > self.incarnation => {
-                    return Read::Broken("the group has been promoted");
+                    return Read::Broken(Cause::Promotion);
+                }
+                Ok(page) if page.is_leader && page.incarnation.max(group.incarnation) < self.incarnation => {
+                    return Read::Broken(Cause::Rollback);
                 }
                 Ok(LogPage { entries: Some(entries), is_leader, incarnation })
                     if incarnation == self.incarnation =>
@@ -59,9 +60,7 @@ impl LogReader {
                         return self.accept(entries, expected);
                     }
                 }
-                Ok(LogPage { entries: None, is_leader: true, .. }) => {
-                    outcome = Read::Broken("its replicas have discarded entries that were not archived")
-                }
+                Ok(LogPage { entries: None, is_leader: true, .. }) => outcome = Read::Broken(Cause::Gap),
                 Err(error) if matches!(outcome, Read::Unavailable(_)) => outcome = Read::Unavailable(error),
                 Ok(_) | Err(_) => {}
             }
@@ -73,7 +72,7 @@ impl LogReader {
         if let Some(expected) = expected {
             match entries.first() {
                 None => return Read::Entries(entries),
-                Some(payload) if hash("", payload) != expected => return Read::Broken(ROLLED_BACK),
+                Some(payload) if hash("", payload) != expected => return Read::Broken(Cause::Rollback),
                 Some(_) => drop(entries.remove(0)),
             }
         }

@@ -1,27 +1,32 @@
 //! Continuous backup: the [`archiver`] copies the groups' logs to a *repository*, and [`restore`] replays them up to any moment.
 //!
-//! - **Timeline**: an unbroken stretch of one group's history. A gap, a promotion or a rollback starts another.
+//! - **Session**: one run of an archiver. A **branch** is the sessions of one cluster, as opposed to its copies. See [`branches`].
+//! - **Timeline**: an unbroken stretch of one group's history. Its name says why it began, such as a gap or a promotion.
 //! - **Segment**: some consecutive log entries. Its name has its hash, and that of its predecessor.
 //! - **Base**: the rows of a Raft snapshot, in *parts*. Its *manifest* lists their hashes, and is written last.
 //! - **Chain**: a base and the segments after it. The chains of a timeline share its segments.
 //!
 //! ```text
 //! repository.json
-//! databases/NUMBER-TIME-CLUSTER.json
-//! group-0/000001-CLUSTER/base-INDEX/000000
-//! group-0/000001-CLUSTER/base-INDEX/manifest.json
-//! group-0/000001-CLUSTER/log/FIRST-LAST-UNTIL-PREVIOUS-HASH[_PENDING][.handover]
+//! sessions/SESSION.json
+//! databases/NUMBER-TIME-SESSION.json
+//! group-0/000001-CAUSE/base-INDEX-SESSION/000000
+//! group-0/000001-CAUSE/base-INDEX-SESSION/manifest.json
+//! group-0/000001-CAUSE/log/FIRST-LAST-UNTIL-PREVIOUS-HASH-SESSION[_PENDING][.handover]
 //! ```
 //!
 //! No object is ever changed. The names alone tell which segments a moment needs. See [`catalog`].
 
 pub mod archiver;
+pub mod branches;
 pub mod catalog;
+mod choice;
 mod format;
 mod log_reader;
 pub mod objects;
 pub mod recent;
 pub mod restore;
+mod retention;
 mod route;
 mod settings;
 mod share;

@@ -1,13 +1,13 @@
 //! Waits for a moment that the archiver has not written yet.
 
 use super::archiver;
-use super::catalog::Catalog;
+use super::catalog::{Catalog, LATEST};
 use super::objects::Objects;
 use crate::api::SlotSet;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::Result;
 use std::time::{Duration, Instant};
 
 /// How long a segment that is due may take to appear.
@@ -19,9 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Usage`] if there is no repository, and those of [`Catalog::read`].
+/// Those of [`Catalog::read`].
 pub fn read_catalog(
     objects: &Objects,
+    branch: Option<u32>,
     client: Option<&Client>,
     until: Option<u64>,
     wanted: &SlotSet,
@@ -31,11 +32,7 @@ pub fn read_catalog(
     let mut has_reported = false;
     loop {
         let now = wall_clock_ms();
-        let catalog = Catalog::read(objects)?;
-        let Some(cluster) = &catalog.cluster else {
-            return Err(Error::new(ErrorCode::Usage, format!("{} holds no repository", objects.name))
-                .hint("give the location that `catstore backup --follow` writes to"));
-        };
+        let catalog = Catalog::read(objects, branch, until.unwrap_or(LATEST))?;
         let Some(until) = until else { return Ok(catalog) };
         let Some(end) = catalog.periods(wanted).last().map(|period| *period.end()) else {
             return Ok(catalog);
@@ -46,7 +43,9 @@ pub fn read_catalog(
         if until <= end || until > now + delay_ms || now > due + delay_ms {
             return Ok(catalog);
         }
-        if let Some(client) = client.filter(|client| client.cached_view().cluster == *cluster) {
+        if let Some(client) =
+            client.filter(|client| catalog.cluster.as_ref() == Some(&client.cached_view().cluster))
+        {
             // If this fails, the archiver still writes when it is due.
             let _ = archiver::flush(client, wanted);
         }

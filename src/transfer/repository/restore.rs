@@ -1,10 +1,9 @@
 //! Restores a moment from a repository. One group at a time is replayed in a temporary directory, and then read like the
 //! snapshot of a backup. Nothing is written to the cluster before every object has been verified.
 
-use super::catalog::{Catalog, Cut, LATEST, plan};
+use super::catalog::{Catalog, Cut, LATEST};
 use super::objects::Objects;
 use super::route::{ChainReader, Check, Route, scratch_error};
-use crate::api::SlotSet;
 use crate::api::slots::{database_slots, slot, slots_in};
 use crate::client::Client;
 use crate::encoding::text::format_time;
@@ -18,7 +17,6 @@ use crate::transfer::destination::Contents;
 use crate::transfer::loader::{Incoming, Loader, Rejection};
 use crate::transfer::restore::{RestoreOptions, Restored, has_expired};
 use indicatif::ProgressBar;
-use std::cmp::Reverse;
 use std::path::Path;
 
 const DAMAGE_HINT: &str = "try an earlier moment; to repair later ones, restart the archiver with --new-base";
@@ -52,8 +50,11 @@ impl Restore<'_> {
         };
         let wanted = slots_in(self.options.database);
         let time = time.unwrap_or(LATEST);
-        self.catalog.problems.iter().for_each(|problem| (self.report)(&format!("warning: {problem}")));
-        let cuts = self.choose(time, &wanted).map_err(unchanged)?;
+        self.catalog
+            .warnings(time, &wanted)
+            .iter()
+            .for_each(|problem| (self.report)(&format!("warning: {problem}")));
+        let cuts = self.catalog.choose(time, &wanted).map_err(unchanged)?;
         let complete_until = cuts.iter().map(|cut| cut.chain.until).fold(time, u64::min);
         let source = format!(
             "backup of cluster {} at {}",
@@ -107,29 +108,6 @@ impl Restore<'_> {
             existing: loader.existing,
             ..restored
         }))
-    }
-
-    fn choose(&self, time: u64, wanted: &SlotSet) -> Result<Vec<Cut<'_>>> {
-        let mut chains = self.catalog.chains();
-        chains.sort_by_cached_key(|chain| Reverse(chain.crossing(time).map(|found| found.step)));
-        // An earlier state must not pass for the latest.
-        let is_whole =
-            |cuts: &Vec<Cut<'_>>| time != LATEST || cuts.iter().all(|cut| self.catalog.ends_with(&cut.chain));
-        plan(&chains, time, wanted).filter(is_whole).ok_or_else(|| {
-            let code =
-                if self.catalog.problems.is_empty() { ErrorCode::Conflict } else { ErrorCode::Corrupt };
-            let subject =
-                if time == LATEST { "the latest state of every group".to_owned() } else { format_time(time) };
-            let hint =
-                self.catalog.periods(wanted).last().map_or("no moment can be restored".to_owned(), |last| {
-                    format!(
-                        "the last period that --at can restore is from {} to {}; --list shows all",
-                        format_time(*last.start()),
-                        format_time(*last.end())
-                    )
-                });
-            Error::new(code, format!("no chain in {} covers {subject}", self.objects.name)).hint(hint)
-        })
     }
 
     fn write(

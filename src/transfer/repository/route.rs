@@ -122,7 +122,7 @@ impl ChainReader<'_> {
     }
 
     fn read_base(&self, chain: &Chain<'_>, sink: &mut impl Sink, bar: &ProgressBar) -> Result<()> {
-        let paths = (0..).map(|number| chain.timeline.part_path(chain.base.index, number));
+        let paths = (0..).map(|number| chain.timeline.part_path(chain.base, number));
         let parts: Vec<_> = paths.zip(&chain.base.parts).collect();
         self.objects.get_each(
             &parts,

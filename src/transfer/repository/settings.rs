@@ -11,27 +11,26 @@ const DIRECTORY: &str = "databases/";
 /// What the name of a record says.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Record {
-    /// See [`format::cluster_tag`].
-    pub cluster: u32,
     /// Counted from 1, so that neither a gap nor a clock that is set back goes unnoticed.
-    number: u32,
+    pub number: u32,
     /// When the archiver saw the settings, in Unix milliseconds.
     time: u64,
+    pub session: u32,
 }
 
 impl Record {
     pub fn parse(path: &str) -> Option<Record> {
         let name = path.strip_prefix(DIRECTORY)?.strip_suffix(".json")?;
-        let [number, time, cluster] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
+        let [number, time, session] = name.split('-').collect::<Vec<_>>().try_into().ok()?;
         Some(Record {
-            cluster: u32::from_str_radix(cluster, 16).ok()?,
+            session: u32::from_str_radix(session, 16).ok()?,
             number: number.parse().ok()?,
             time: time.parse().ok()?,
         })
     }
 
-    fn path(&self) -> String {
-        format!("{DIRECTORY}{:06}-{}-{:08x}.json", self.number, self.time, self.cluster)
+    pub fn path(&self) -> String {
+        format!("{DIRECTORY}{:06}-{}-{:08x}.json", self.number, self.time, self.session)
     }
 
     fn read(&self, objects: &Objects) -> Result<SavedDatabases> {
@@ -53,9 +52,9 @@ pub(super) fn read_at(records: &[Record], time: u64, objects: &Objects) -> Resul
     }
 }
 
-/// Returns the paths of the records that no moment from `time` on needs.
-pub(super) fn expired(records: &[Record], time: u64) -> Vec<String> {
-    records[..position_at(records, time)].iter().map(Record::path).collect()
+/// Returns the number of the first record that the moments from `time` on need.
+pub(super) fn first_needed(records: &[Record], time: u64) -> u32 {
+    records.get(position_at(records, time)).map_or(0, |record| record.number)
 }
 
 /// Adds records to a repository.
@@ -66,9 +65,10 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub fn new(cluster: &str, records: &[Record]) -> Recorder {
-        let none = Record { cluster: format::cluster_tag(cluster), number: 0, time: 0 };
-        Recorder { last: records.last().copied().unwrap_or(none), saved: None }
+    /// Each session begins with a record of its own, so that the sessions before it can expire.
+    pub fn new(session: u32, records: &[Record]) -> Recorder {
+        let number = records.last().map_or(0, |record| record.number);
+        Recorder { last: Record { number, time: 0, session }, saved: None }
     }
 
     /// Reads the last record again, so that the next update replaces a lost one.

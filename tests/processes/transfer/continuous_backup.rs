@@ -2,9 +2,9 @@
 //!
 //! `make test-backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
 
+mod branches;
 mod outages;
 mod proxy;
-
 mod undo;
 mod undo_model;
 
@@ -531,7 +531,7 @@ fn repository_leaves_the_volume_of_a_server_to_the_database() {
     assert_eq!(repository.periods().len(), 1, "what was archived remains");
 
     drop(archiver);
-    let mut archiver = repository.follow(&server.address(), &["--keep", "10s"]);
+    let mut archiver = repository.follow(&server.address(), &["--keep", "10s", "--yes"]);
     archiver.wait_for(&["expired chain"]);
     repository.catch_up();
 }
@@ -569,7 +569,7 @@ fn rollback_starts_a_new_chain_and_old_chains_expire() {
     server.restart();
     (0..50).for_each(|_| drop(server.put("kept", "1")));
     let rolled_back = now();
-    let mut archiver = repository.follow(&server.address(), &["--keep", "5s"]);
+    let mut archiver = repository.follow(&server.address(), &["--keep", "5s", "--yes"]);
     archiver.wait_for(&["rolled back", "a chain starts", "a chain starts"]);
     wait_until("the old chains have expired", || {
         matches!(repository.periods()[..], [[from, _]] if from > rolled_back + 5000).then_some(())

@@ -8,7 +8,7 @@ use crate::encoding::text::{format_bytes, format_time};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::{self, ArchiveRequest};
 use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
-use crate::transfer::repository::format::{self, Base, MANIFEST_NAME, Part, TimelineId};
+use crate::transfer::repository::format::{self, Base, Part, TimelineId};
 use crate::transfer::repository::log_reader;
 use crate::transfer::repository::settings::Recorder;
 use parking_lot::Mutex;
@@ -29,7 +29,7 @@ const IDLE_INSPECTION_INTERVAL: Duration = Duration::from_secs(12 * 3600);
 impl Archiver<'_> {
     /// Takes the bases that are due, and inspects the repository from time to time.
     pub(super) fn maintain(&self, initial: &Catalog, recorder: &Mutex<Recorder>) {
-        let keep = self.settings.keep;
+        let keep = self.keep();
         let mut inspect_at = Instant::now();
         let mut idle_inspect_at = inspect_at;
         let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
@@ -89,7 +89,7 @@ impl Archiver<'_> {
         let Settings { client, objects, .. } = self.settings;
         self.share.check_room(
             self.settings.objects,
-            self.settings.keep,
+            self.keep(),
             stream.rejected_base_bytes.load(Ordering::Relaxed),
         )?;
         self.needs_inspection.store(true, Ordering::Relaxed);
@@ -100,6 +100,7 @@ impl Archiver<'_> {
             slots: snapshot.slots.clone(),
             parts: Vec::new(),
             version: client.cluster()?.cluster_version,
+            session: self.session.id,
         };
         let bytes_before = stream.progress.lock().map_or(0, |progress| progress.chain_bytes);
         let copied = self.copy_rows(timeline, &snapshot, &mut base.parts);
@@ -118,7 +119,7 @@ impl Archiver<'_> {
         if copied.is_err() || Backoff::up_to(POLL_INTERVAL / 5).poll(is_confirmed) != Some(true) {
             // What remains is deleted by the next expiry.
             let _ = objects
-                .delete((0..base.parts.len()).map(|number| timeline.part_path(base.index, number)).collect());
+                .delete((0..base.parts.len()).map(|number| timeline.part_path(&base, number)).collect());
             self.pause(RETRY_DELAY);
             return copied;
         }
@@ -162,7 +163,7 @@ impl Archiver<'_> {
                 let chunk = patience()
                     .retry(is_busy, || client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT))?;
                 next = replay::next_chunk(&chunk)?;
-                let path = timeline.part_path(snapshot.index, parts.len());
+                let path = timeline.base_path(snapshot.index, self.session.id, Some(parts.len()));
                 let (part, object) = Part::encode(&path, &chunk);
                 while let Some(result) = uploads.make_room() {
                     result?;
@@ -176,7 +177,7 @@ impl Archiver<'_> {
     }
 
     pub(super) fn write_manifest(&self, timeline: TimelineId, base: &Base) -> Result<()> {
-        let path = timeline.base_path(base.index, MANIFEST_NAME);
+        let path = timeline.base_path(base.index, base.session, None);
         self.settings.objects.put(&path, format::seal(&path, base))
     }
 }

@@ -7,7 +7,7 @@ use crate::encoding::codec::Blob;
 use crate::error::Error;
 use crate::kv::dump::replay;
 use crate::transfer::repository::catalog::Catalog;
-use crate::transfer::repository::format::{self, Segment, SegmentContents, TimelineId};
+use crate::transfer::repository::format::{Cause, Segment, SegmentContents, TimelineId};
 use crate::transfer::repository::log_reader::{LogReader, Read};
 use crate::transfer::repository::objects::STOP_GRACE;
 use std::sync::atomic::Ordering;
@@ -23,9 +23,9 @@ impl Archiver<'_> {
             stream,
             subject: format!("group {group}"),
             timeline: catalog.timelines.keys().rfind(|id| id.group == group).copied().unwrap_or(TimelineId {
-                cluster: format::cluster_tag(&self.cluster),
                 group,
                 number: 0,
+                cause: Cause::Start,
             }),
             reader: LogReader::after(0, 0, None),
             previous: 0,
@@ -57,23 +57,23 @@ type SegmentUploads<'scope, 'env> = Uploads<'scope, 'env, Option<Segment>>;
 impl<'a> Follower<'a> {
     fn run(&mut self, catalog: &Catalog) -> Option<()> {
         if !self.resume(catalog)? {
-            self.begin_timeline(None)?;
+            self.begin_timeline(Cause::Start)?;
         }
         let archiver = self.archiver;
         loop {
             let reason = std::thread::scope(|scope| self.copy(&mut Uploads::new(scope, archiver)))?;
-            self.begin_timeline(Some(reason))?;
+            self.begin_timeline(reason)?;
         }
     }
 
     /// Copies entries until the timeline ends, and returns why it has.
-    fn copy<'scope>(&mut self, uploads: &mut SegmentUploads<'scope, '_>) -> Option<&'static str>
+    fn copy<'scope>(&mut self, uploads: &mut SegmentUploads<'scope, '_>) -> Option<Cause>
     where
         'a: 'scope,
     {
         let archiver = self.archiver;
         // Bases and expiry go by the times of segments.
-        let idle_interval = idle_interval(archiver.settings.objects).min(archiver.settings.keep / 4);
+        let idle_interval = idle_interval(archiver.settings.objects).min(archiver.keep() / 4);
         let mut batcher = Batcher::new(idle_interval, Instant::now());
         let mut stopped_at = None;
         // One short read does not prove that the log has ended, because the next entry may be too large for its page.
@@ -161,6 +161,7 @@ impl<'a> Follower<'a> {
             until: batch.until,
             previous: self.previous,
             hash: 0,
+            session: archiver.session.id,
             pending: first - 1 - archived,
             has_handover: batch.has_handover,
             size: 0,

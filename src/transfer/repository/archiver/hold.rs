@@ -7,7 +7,8 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
 use crate::kv::dump::replay::ArchiveRequest;
 use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, MAX_REPORT_BYTES};
-use crate::transfer::repository::log_reader::{self, ROLLED_BACK};
+use crate::transfer::repository::format::Cause;
+use crate::transfer::repository::log_reader;
 use std::sync::atomic::Ordering;
 
 const FLUSH: HoldCommand = HoldCommand { archiver: 0, action: HoldAction::Flush };
@@ -41,10 +42,20 @@ pub fn flush(client: &Client, slots: &SlotSet) -> Result<()> {
 ///
 /// Fails if a group is unavailable, and no other one knows the repository.
 pub fn repository_of(client: &Client) -> Result<Option<String>> {
+    Ok(find_hold(client)?.and_then(|hold| hold.repository))
+}
+
+/// Returns the cluster's branch in its repository. Fails like [`repository_of`].
+pub fn session_of(client: &Client) -> Result<Option<u32>> {
+    Ok(find_hold(client)?.and_then(|hold| hold.session))
+}
+
+/// Returns the hold of the first group that knows the repository.
+pub(super) fn find_hold(client: &Client) -> Result<Option<ArchiveHold>> {
     let mut outcome = Ok(None);
     for group in client.cached_view().groups.iter().filter(|group| !group.members.is_empty()) {
         match send(client, group.group, FLUSH) {
-            Ok(Some(ArchiveHold { repository: Some(repository), .. })) => return Ok(Some(repository)),
+            Ok(Some(hold)) if hold.session.is_some() => return Ok(Some(hold)),
             Ok(_) => {}
             Err(error) => outcome = Err(error),
         }
@@ -84,7 +95,7 @@ impl Archiver<'_> {
                     self.observe(&subject, self.publish(group, &hold));
                 }
                 Some(None) => {
-                    progress.iter().for_each(|progress| stream.break_off(progress.timeline, ROLLED_BACK))
+                    progress.iter().for_each(|progress| stream.break_off(progress.timeline, Cause::Rollback))
                 }
                 None => {}
             }
@@ -109,8 +120,9 @@ impl Archiver<'_> {
         if let Some(text) = &mut problem {
             text.truncate(text.floor_char_boundary(MAX_REPORT_BYTES));
         }
-        if hold.repository.as_ref() != Some(&repository) || hold.problem != problem {
-            self.send(group, HoldAction::Report { repository, problem })?;
+        let session = self.session.id;
+        if hold.session != Some(session) || hold.problem != problem {
+            self.send(group, HoldAction::Report { repository, session, problem })?;
         }
         Ok(())
     }

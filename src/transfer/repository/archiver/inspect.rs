@@ -6,11 +6,15 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::text::{format_time, pluralize};
 use crate::error::Result;
 use crate::kv::types::archive::HoldAction;
-use crate::transfer::repository::catalog::Catalog;
-use crate::transfer::repository::format::TimelineId;
-use std::collections::BTreeMap;
+use crate::transfer::repository::branches::{Inventory, Session, write_marker};
+use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
+use crate::transfer::repository::format::Cause;
+use crate::transfer::repository::retention::{Expiry, MAX_SILENCE_MS};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+
+/// The subject of the problem that a copy of the cluster is archived to the same repository.
+const SECOND_WRITER: &str = "the repository has a second writer";
 
 impl Archiver<'_> {
     /// Checks that the repository has what was written to it, reports a gap before a period that starts after `last_period`,
@@ -20,13 +24,13 @@ impl Archiver<'_> {
         written: Vec<(&Arc<Stream>, Progress)>,
         last_period: &mut u64,
     ) -> Result<()> {
-        self.claim(|| Ok(()))?;
-        let catalog = Catalog::read(self.settings.objects)?;
+        let inventory = self.read_inventory()?;
+        let catalog = inventory.catalog(&self.session, self.settings.objects)?;
         let chains = catalog.chains();
         for (stream, Progress { timeline, archived, until, base, .. }) in written {
             let is_whole = chains.iter().any(|chain| chain.timeline == timeline && chain.last() >= archived);
             if base.is_some() && until > 0 && !is_whole {
-                stream.break_off(timeline, "objects are missing from the repository");
+                stream.break_off(timeline, Cause::Damage);
             }
         }
         if let [.., before, last] = &catalog.periods(&SlotSet::all())[..]
@@ -41,21 +45,72 @@ impl Archiver<'_> {
                 self.send(group, HoldAction::CountGap)?;
             }
         }
-        self.expire(&catalog)
+        let mut others =
+            inventory.with_sources(&inventory.tips(Some(self.session.id), self.settings.objects)?);
+        others.retain(|other| other.id != self.session.id);
+        self.report_second_writer(&inventory, &others);
+        self.expire(&inventory, &catalog, &others)
     }
 
-    fn expire(&self, catalog: &Catalog) -> Result<()> {
+    /// Reads the inventory, and writes the marker and the sessions of this branch again if they have been lost.
+    fn read_inventory(&self) -> Result<Inventory> {
+        let objects = self.settings.objects;
+        let mut inventory = Inventory::read(objects)?;
+        if inventory.marker_problem.is_some() {
+            write_marker(objects)?;
+        }
+        inventory.sessions.entry(self.session.id).or_default();
+        for session in self.ancestors.iter().chain([&self.session]) {
+            if let Some(found) = inventory.sessions.get_mut(&session.id).filter(|found| found.is_lost()) {
+                session.write(objects)?;
+                *found = session.clone();
+            }
+        }
+        Ok(inventory)
+    }
+
+    fn report_second_writer(&self, inventory: &Inventory, others: &[&Session]) {
+        let last_times = inventory.last_times();
+        let since = wall_clock_ms()
+            .saturating_sub(MAX_SILENCE_MS)
+            .max(self.session.time)
+            .max(self.session.start.moment);
+        let Some(other) = others.iter().find(|other| last_times[&other.id] > since + MAX_CLOCK_STEP_MS)
+        else {
+            return self.resolve(SECOND_WRITER);
+        };
+        let text = format!(
+            "this cluster is branch {:08x}, and its copy or original is branch {:08x}; give the copy another repository",
+            self.session.id, other.id
+        );
+        if self.problems.lock().insert(SECOND_WRITER.to_owned(), text.clone()).is_none() {
+            (self.settings.report)(&format!("{SECOND_WRITER}: {text}"));
+        }
+        self.needs_inspection.store(true, Ordering::Relaxed);
+    }
+
+    fn expire(&self, inventory: &Inventory, catalog: &Catalog, others: &[&Session]) -> Result<()> {
         let streams = self.streams.lock();
-        let has_ended =
-            |group| streams.get(&group).is_some_and(|stream| stream.has_ended.load(Ordering::Relaxed));
-        let last: BTreeMap<u32, TimelineId> = catalog.timelines.keys().map(|id| (id.group, *id)).collect();
-        let open: Vec<TimelineId> = last.into_values().filter(|id| !has_ended(id.group)).collect();
+        let ended = streams.iter().filter(|(_, stream)| stream.has_ended.load(Ordering::Relaxed));
+        let ended: Vec<u32> = ended.map(|(group, _)| *group).collect();
         drop(streams);
-        // Every timeline ends when the archiver does.
+        // Every stream ends when the archiver does.
         if self.is_stopping() {
             return Ok(());
         }
-        let expired = catalog.expired(wall_clock_ms(), self.settings.keep.as_millis() as u64, &open);
+        let others: Vec<Catalog> = others
+            .iter()
+            .map(|other| inventory.catalog(other, self.settings.objects))
+            .collect::<Result<_>>()?;
+        let expiry = Expiry {
+            inventory,
+            session: &self.session,
+            catalog,
+            others: &others,
+            ended: &ended,
+            now: wall_clock_ms(),
+        };
+        let expired = expiry.paths();
         if !expired[0].is_empty() {
             (self.settings.report)(&format!(
                 "deleting {}",

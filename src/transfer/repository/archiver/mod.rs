@@ -10,19 +10,21 @@ mod batch;
 mod follower;
 mod hold;
 mod inspect;
+mod session;
 mod start;
 mod timeline;
 mod uploads;
 
-pub use hold::{flush, repository_of};
-pub use start::{archive, end};
+pub use hold::{flush, repository_of, session_of};
+pub use start::{archive, end, hand_over};
 
+use super::branches::Session;
 use super::catalog::Catalog;
-use super::format::TimelineId;
+use super::format::{Cause, TimelineId};
 use super::objects::Objects;
 use super::settings::Recorder;
 use super::share::Share;
-use crate::api::GroupView;
+use crate::api::{ClusterView, GroupView};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::encoding::text::format_time;
@@ -52,8 +54,10 @@ const SETTINGS: &str = "the settings of the databases";
 pub struct Settings<'a> {
     pub client: &'a Client,
     pub objects: &'a Objects,
-    /// How far back moments stay restorable.
-    pub keep: Duration,
+    /// How far back moments stay restorable, unless that is to stay as the repository records it.
+    pub keep: Option<Duration>,
+    /// Fails unless the operator agrees that `keep` deletes moments.
+    pub confirm_shortening: &'a (dyn Fn() -> Result<()> + Sync),
     /// Whether to take bases even of the groups whose chains can be continued.
     pub takes_new_bases: bool,
     /// Stops the archiver when it is set.
@@ -82,7 +86,7 @@ struct Progress {
     base: Option<(u64, u64, u32)>,
     chain_bytes: u64,
     /// Why the timeline must end.
-    fault: Option<&'static str>,
+    fault: Option<Cause>,
 }
 
 /// What the threads of one group share.
@@ -101,7 +105,7 @@ struct Stream {
 
 impl Stream {
     /// Makes the follower begin another timeline, unless it has left this one already.
-    fn break_off(&self, timeline: TimelineId, reason: &'static str) {
+    fn break_off(&self, timeline: TimelineId, reason: Cause) {
         if let Some(progress) = self.progress.lock().as_mut().filter(|progress| progress.timeline == timeline)
         {
             progress.fault = Some(reason);
@@ -112,7 +116,9 @@ impl Stream {
 struct Archiver<'a> {
     settings: Settings<'a>,
     id: u64,
-    cluster: String,
+    session: Session,
+    /// The sessions before it, so that their records can be repaired.
+    ancestors: Vec<Session>,
     /// The groups whose lease it has had. That of another may still belong to a predecessor.
     leased: Mutex<BTreeSet<u32>>,
     /// Whether a follower has counted a gap that no inspection has seen yet.
@@ -136,6 +142,19 @@ pub(super) fn idle_interval(objects: &Objects) -> Duration {
 }
 
 impl Archiver<'_> {
+    fn keep(&self) -> Duration {
+        Duration::from_millis(self.session.keep_ms)
+    }
+
+    /// Fetches the current view, which must be of the same cluster.
+    fn view(&self) -> Result<ClusterView> {
+        let view = self.settings.client.cluster()?;
+        if view.cluster != self.session.cluster {
+            return Err(Error::new(ErrorCode::Conflict, "another cluster has taken the place of this one"));
+        }
+        Ok(view)
+    }
+
     fn record_settings(&self, recorder: &mut Recorder) -> Result<()> {
         let Settings { client, objects, .. } = self.settings;
         recorder.update(objects, client.cached_view().version(), || client.save_databases())
@@ -149,7 +168,7 @@ impl Archiver<'_> {
 
     fn run(&self, catalog: &Catalog) {
         // No moment may become restorable before its settings are.
-        let recorder = Mutex::new(Recorder::new(&self.cluster, &catalog.records));
+        let recorder = Mutex::new(Recorder::new(self.session.id, &catalog.records));
         self.persist(SETTINGS, || self.repair_settings(&mut recorder.lock()));
         std::thread::scope(|scope| {
             scope.spawn(|| self.maintain(catalog, &recorder));
@@ -163,32 +182,25 @@ impl Archiver<'_> {
             let mut is_last_round = false;
             while !is_last_round && self.failure.lock().is_none() {
                 is_last_round = self.is_stopping();
-                match self.observe("the cluster", self.settings.client.cluster()) {
-                    Some(view) if view.cluster != self.cluster => self.fail(Error::new(
-                        ErrorCode::Conflict,
-                        "another cluster has taken the place of this one",
-                    )),
-                    Some(view) => {
-                        self.share.refresh(self.settings.objects, self.settings.client);
-                        let is_archived =
-                            |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
-                        for group in view
-                            .groups
-                            .iter()
-                            .filter(|group| !group.members.is_empty() || is_archived(group))
-                            .map(|group| group.group)
-                        {
-                            self.streams.lock().entry(group).or_insert_with(|| {
-                                let stream = Arc::<Stream>::default();
-                                let reading = Arc::clone(&stream);
-                                let renewing = Arc::clone(&stream);
-                                scope.spawn(move || self.follow(group, &reading, catalog));
-                                scope.spawn(move || self.renew(group, &renewing));
-                                stream
-                            });
-                        }
+                if let Some(view) = self.observe("the cluster", self.view()) {
+                    self.share.refresh(self.settings.objects, self.settings.client);
+                    let is_archived =
+                        |group: &GroupView| catalog.timelines.keys().any(|id| id.group == group.group);
+                    for group in view
+                        .groups
+                        .iter()
+                        .filter(|group| !group.members.is_empty() || is_archived(group))
+                        .map(|group| group.group)
+                    {
+                        self.streams.lock().entry(group).or_insert_with(|| {
+                            let stream = Arc::<Stream>::default();
+                            let reading = Arc::clone(&stream);
+                            let renewing = Arc::clone(&stream);
+                            scope.spawn(move || self.follow(group, &reading, catalog));
+                            scope.spawn(move || self.renew(group, &renewing));
+                            stream
+                        });
                     }
-                    None => {}
                 }
                 self.pause(RETRY_DELAY);
             }
@@ -223,7 +235,7 @@ impl Archiver<'_> {
 
     /// Writes rows or log entries to the repository, if it has room.
     fn put(&self, path: &str, object: &Bytes) -> Result<()> {
-        self.share.check_room(self.settings.objects, self.settings.keep, object.len() as u64)?;
+        self.share.check_room(self.settings.objects, self.keep(), object.len() as u64)?;
         self.settings.objects.put(path, object.clone())?;
         self.share.add(object.len() as u64);
         Ok(())

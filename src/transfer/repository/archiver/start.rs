@@ -1,17 +1,20 @@
 //! Begins and ends a continuous backup.
 
-use super::hold::send;
-use super::{Archiver, POLL_INTERVAL, RENEWAL_INTERVAL, Settings};
+use super::hold::{find_hold, send};
+use super::{Archiver, POLL_INTERVAL, RENEWAL_INTERVAL, RETRY_DELAY, Settings, session};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::encoding::text::format_seconds;
+use crate::encoding::text::format_exact_seconds;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::ArchiveHold;
 use crate::kv::types::archive::{HoldAction, HoldCommand, LEASE_MS};
-use crate::transfer::repository::catalog::{Catalog, read_owner};
-use crate::transfer::repository::format::{self, FORMAT, MARKER_PATH, Marker, TimelineId};
+use crate::system::random_u64;
+use crate::transfer::repository::branches::{Inventory, write_marker};
+use crate::transfer::repository::catalog::Catalog;
+use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::share::Share;
 use parking_lot::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Returns once `stop` is set and the last entries have been written.
@@ -23,15 +26,48 @@ use std::time::Duration;
 /// before everything was archived.
 pub fn archive(settings: Settings<'_>) -> Result<()> {
     let Settings { client, objects, .. } = settings;
-    let id =
-        getrandom::u64().map_err(|error| Error::new(ErrorCode::Io, format!("no random numbers: {error}")))?;
-    let view = client.cluster()?;
+    let mut view = client.cluster()?;
+    if view.awaits_restore {
+        (settings.report)("waiting until the cluster has been restored");
+    }
+    while view.awaits_restore {
+        if settings.stop.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        std::thread::sleep(RETRY_DELAY);
+        view = client.cluster().unwrap_or(view);
+    }
     let first =
         view.slots.owner(0).ok_or_else(|| Error::new(ErrorCode::NoWorkers, "the cluster has no workers"))?;
+
+    // Nothing is written by a second archiver, and nothing is held for one that cannot write.
+    let id = random_u64()?;
+    let mut hold = take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause })?;
+    let inventory = Inventory::read(objects)?;
+    if hold.session.is_none()
+        && !inventory.sessions.is_empty()
+        && let Ok(Some(other)) = find_hold(client)
+    {
+        hold = other;
+    }
+    let session = session::plan(&settings, &inventory, &view.cluster, &hold)?;
+    let catalog = inventory.catalog(&session, objects)?;
+    if inventory.marker_problem.is_some() {
+        write_marker(objects)?;
+    }
+    session.write(objects)?;
+    let action =
+        HoldAction::Report { repository: objects.absolute_name(), session: session.id, problem: None };
+    take_lease(client, first, HoldCommand { archiver: id, action })?;
+    let ancestors =
+        inventory.lineage(&session).skip(1).filter(|earlier| !earlier.is_lost()).cloned().collect();
+    drop(inventory);
+
     let archiver = Archiver {
         settings,
         id,
-        cluster: view.cluster.clone(),
+        session,
+        ancestors,
         leased: Mutex::new([first].into()),
         has_counted_gap: AtomicBool::new(false),
         streams: Mutex::default(),
@@ -42,17 +78,14 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         needs_inspection: AtomicBool::new(true),
         share: Share::default(),
     };
-    // Nothing is written by a second archiver, and nothing is held for one that cannot write.
-    archiver.claim(|| take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause }))?;
-    take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Renew })?;
-    let catalog = Catalog::read(objects)?;
     catalog.problems.iter().for_each(|problem| (settings.report)(&format!("warning: {problem}")));
     (settings.report)(&format!(
-        "archiving cluster {} to {}{}, and keeping {}",
+        "archiving cluster {} to {}{} as branch {:08x}, and keeping {}",
         view.cluster,
-        if catalog.timelines.is_empty() { "the new repository " } else { "" },
+        if archiver.session.parent.is_none() { "the new repository " } else { "" },
         objects.name,
-        format_seconds(settings.keep.as_secs())
+        catalog.branch,
+        format_exact_seconds(archiver.keep().as_secs())
     ));
     archiver.run(&catalog);
     archiver.outcome()
@@ -63,44 +96,29 @@ pub fn end(client: &Client) -> Result<()> {
     let view = client.cluster()?;
     let mut groups = view.groups.iter().filter(|group| !group.members.is_empty());
     groups.try_for_each(|group| {
-        take_lease(client, group.group, HoldCommand { archiver: 0, action: HoldAction::End })
+        take_lease(client, group.group, HoldCommand { archiver: 0, action: HoldAction::End }).map(drop)
     })
 }
 
-/// Executes `command`, after waiting for the lease of an archiver that has been killed.
-fn take_lease(client: &Client, group: u32, command: HoldCommand) -> Result<()> {
-    let backoff = Backoff::up_to(POLL_INTERVAL).within(Duration::from_millis(LEASE_MS) + RENEWAL_INTERVAL);
-    backoff
-        .retry(|error| error.code() == ErrorCode::Conflict, || send(client, group, command.clone()).map(drop))
-}
-
-impl Archiver<'_> {
-    /// Fails if the repository is another cluster's. Marks it if it is nobody's, after `before_writing` has succeeded.
-    pub(super) fn claim(&self, before_writing: impl FnOnce() -> Result<()>) -> Result<()> {
-        let objects = self.settings.objects;
-        let foreign = |owner: &str| {
-            let detail = format!("{} is the repository of {owner}, not of {}", objects.name, self.cluster);
-            Err(Error::new(ErrorCode::Conflict, detail)
-                .hint("give each cluster a directory or a prefix of its own"))
-        };
-        match read_owner(objects) {
-            Ok(owner) if owner == self.cluster => return Ok(()),
-            Ok(owner) => return foreign(&format!("cluster {owner}")),
-            Err(error) if error.code() == ErrorCode::Corrupt => {}
+/// Tells a cluster that it has been restored from `catalog`, so that its archiver may continue in that repository. Until one
+/// runs, the cluster reports that it has no backup.
+pub fn hand_over(objects: &Objects, catalog: &Catalog, client: &Client) -> Result<()> {
+    let action = HoldAction::Inherit { repository: objects.absolute_name(), session: catalog.branch };
+    for group in client.cluster()?.groups.iter().filter(|group| !group.members.is_empty()) {
+        match take_lease(client, group.group, HoldCommand { archiver: 0, action: action.clone() }) {
+            Ok(_) => {}
+            // It is being archived elsewhere.
+            Err(error) if error.code() == ErrorCode::Conflict => break,
             Err(error) => return Err(error),
         }
-        let own = format::cluster_tag(&self.cluster);
-        let mut is_foreign = false;
-        objects.list(|path, _| {
-            is_foreign |= TimelineId::parse(path).is_some_and(|(id, ..)| id.cluster != own)
-        })?;
-        if is_foreign {
-            return foreign("another cluster");
-        }
-        before_writing()?;
-        objects.put(
-            MARKER_PATH,
-            format::seal(MARKER_PATH, &Marker { format: FORMAT, cluster: self.cluster.clone() }),
-        )
     }
+    Ok(())
+}
+
+/// Executes `command`, after waiting for the lease of an archiver that has been killed.
+fn take_lease(client: &Client, group: u32, command: HoldCommand) -> Result<ArchiveHold> {
+    let backoff = Backoff::up_to(POLL_INTERVAL).within(Duration::from_millis(LEASE_MS) + RENEWAL_INTERVAL);
+    let hold = backoff
+        .retry(|error| error.code() == ErrorCode::Conflict, || send(client, group, command.clone()))?;
+    Ok(hold.unwrap_or_default())
 }

@@ -7,7 +7,7 @@ use crate::encoding::text::format_time;
 use crate::error::ErrorCode;
 use crate::kv::types::archive::HoldAction;
 use crate::transfer::repository::catalog::Catalog;
-use crate::transfer::repository::format::{Base, SegmentContents};
+use crate::transfer::repository::format::{Base, Cause, SegmentContents};
 use crate::transfer::repository::log_reader::LogReader;
 use std::sync::atomic::Ordering;
 
@@ -31,7 +31,7 @@ impl Follower<'_> {
             }
         })?;
         let Ok(SegmentContents { incarnation, entries }) = contents else {
-            return self.begin_timeline(Some("its last segment is damaged")).map(|()| true);
+            return self.begin_timeline(Cause::Damage).map(|()| true);
         };
         let chain = if self.archiver.settings.takes_new_bases {
             None
@@ -52,8 +52,8 @@ impl Follower<'_> {
         Some(true)
     }
 
-    /// Starts a timeline at the end of the log, or at its start in a group that is new. `gap` says why the last one has ended.
-    pub(super) fn begin_timeline(&mut self, gap: Option<&str>) -> Option<()> {
+    /// Starts a timeline at the end of the log, or at its start in a group that is new.
+    pub(super) fn begin_timeline(&mut self, mut cause: Cause) -> Option<()> {
         let Follower { archiver, subject, .. } = &*self;
         let group = self.timeline.group;
         let until =
@@ -62,22 +62,34 @@ impl Follower<'_> {
             return None;
         }
         let send = |action: HoldAction| archiver.persist(subject, || archiver.send(group, action.clone()))?;
-        if let Some(reason) = gap {
+        let hold = match send(HoldAction::Renew)? {
+            hold if hold.is_from_empty && cause == Cause::Start => hold,
+            _ => send(HoldAction::Restart)?,
+        };
+
+        // A new incarnation may first show as a shorter log, or as a gap.
+        let view = archiver.persist(subject, || archiver.view())?;
+        let current = view.group(group)?;
+        if (1..current.incarnation).contains(&self.reader.incarnation) {
+            cause = if current.promoted.is_some() { Cause::Promotion } else { Cause::Reset };
+        }
+        if cause != Cause::Start {
             let after = until.map(|until| format!(" after {}", format_time(until))).unwrap_or_default();
             (archiver.settings.report)(&format!(
-                "{subject}: there is a gap{after}, because {reason}; taking a new base"
+                "{subject}: there is a gap{after}, because {cause}; taking a new base"
             ));
             send(HoldAction::CountGap)?;
             archiver.has_counted_gap.store(true, Ordering::Relaxed);
         }
-        let hold = match send(HoldAction::Renew)? {
-            hold if hold.is_from_empty && gap.is_none() => hold,
-            _ => send(HoldAction::Restart)?,
-        };
-        let incarnation =
-            archiver.persist(subject, || archiver.settings.client.cluster())?.group(group)?.incarnation;
+
+        // A timeline without segments has not recorded its loss.
+        let is_unrecorded =
+            self.previous == 0 && self.timeline.cause.loses_writes() && self.reader.incarnation > 0;
+        if cause.loses_writes() || !is_unrecorded {
+            self.timeline.cause = cause;
+        }
         self.timeline.number += 1;
-        self.reader = LogReader::after(incarnation.max(1), hold.released, None);
+        self.reader = LogReader::after(current.incarnation.max(1), hold.released, None);
         self.previous = 0;
         let mut progress = self.start();
         if hold.is_from_empty {
@@ -85,6 +97,7 @@ impl Follower<'_> {
                 index: hold.released,
                 time: hold.since,
                 version: self.archiver.cluster_version(),
+                session: self.archiver.session.id,
                 ..Base::default()
             };
             self.archiver.persist(&self.subject, || self.archiver.write_manifest(self.timeline, &base))?;

@@ -1,0 +1,248 @@
+//! Chooses the branch and the chains for a moment. Where only the operator can know, the error has a command for each choice.
+
+use super::branches::{Inventory, Session};
+use super::catalog::{Catalog, Cut, LATEST, assign, plan};
+use super::format::{Cause, TimelineId};
+use super::objects::Objects;
+use crate::api::SlotSet;
+use crate::encoding::text::{format_time, shell_quote};
+use crate::error::{Error, ErrorCode, Result};
+use std::cmp::Reverse;
+
+/// An event in which a group may have lost writes that the repository still has.
+struct Loss {
+    /// The timeline that it began.
+    timeline: TimelineId,
+    /// The last moment before it, and the first one after it that can be restored.
+    before: u64,
+    after: Option<u64>,
+}
+
+impl Loss {
+    fn describe(&self) -> String {
+        let TimelineId { group, cause, .. } = self.timeline;
+        format!("group {group} may have lost writes after {}, because {cause}", format_time(self.before))
+    }
+}
+
+impl Catalog {
+    /// Reads the branch that has the moment `time`, in Unix milliseconds or [`LATEST`]. `branch` chooses among several.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Usage`] if there is no repository, [`ErrorCode::IncompatibleDataDir`] if it has another format, and
+    /// [`ErrorCode::Conflict`] if `branch` is unknown, or is needed but not given.
+    pub fn read(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Catalog> {
+        // A listing can miss an object that is written meanwhile.
+        let catalog = read_branch(objects, branch, time)?;
+        if catalog.problems.is_empty() { Ok(catalog) } else { read_branch(objects, branch, time) }
+    }
+
+    /// Reads all branches, oldest first. Fails like [`Catalog::read`].
+    pub fn read_all(objects: &Objects) -> Result<Vec<Catalog>> {
+        let read = || -> Result<Vec<Catalog>> {
+            let inventory = read_inventory(objects)?;
+            let sessions = inventory.with_sources(&inventory.tips(None, objects)?);
+            sessions.into_iter().map(|session| inventory.catalog(session, objects)).collect()
+        };
+        let catalogs = read()?;
+        if catalogs.iter().all(|catalog| catalog.problems.is_empty()) { Ok(catalogs) } else { read() }
+    }
+
+    /// Returns what restores `wanted` at `time`.
+    pub(super) fn choose(&self, time: u64, wanted: &SlotSet) -> Result<Vec<Cut<'_>>> {
+        if time == LATEST && !self.is_chosen {
+            self.check_no_loss(wanted)?;
+        }
+        let mut chains = self.chains();
+        chains.sort_by_cached_key(|chain| Reverse(chain.crossing(time).map(|found| found.step)));
+        // An earlier state must not pass for the latest.
+        let is_whole =
+            |cuts: &Vec<Cut<'_>>| time != LATEST || cuts.iter().all(|cut| self.ends_with(&cut.chain));
+        plan(&chains, time, wanted).filter(is_whole).ok_or_else(|| {
+            let code = if self.problems.is_empty() { ErrorCode::Conflict } else { ErrorCode::Corrupt };
+            let subject =
+                if time == LATEST { "the latest state of every group".to_owned() } else { format_time(time) };
+            let hint = match (self.periods(wanted).last(), self.restored_from) {
+                (Some(last), _) => format!(
+                    "the last period that --at can restore is from {} to {}; --list shows all",
+                    format_time(*last.start()),
+                    format_time(*last.end())
+                ),
+                (None, Some(source)) => {
+                    format!("--branch {source:08x} has the cluster that this one was restored from")
+                }
+                (None, None) => "no moment can be restored".to_owned(),
+            };
+            Error::new(code, format!("no chain in {} covers {subject}", self.location)).hint(hint)
+        })
+    }
+
+    /// Returns the slots that `group` had at `time`, or `None` if it had none, or no chain of it covers that time.
+    pub fn slots_of_group(&self, group: u32, time: u64) -> Option<SlotSet> {
+        let (cuts, _) = assign(&self.chains(), time, &SlotSet::all());
+        cuts.into_iter().find(|cut| cut.chain.timeline.group == group).map(|cut| cut.slots)
+    }
+
+    /// Fails with [`ErrorCode::Conflict`] if a group with any of `slots` may have lost writes between the two moments.
+    pub(super) fn check_window(&self, from: u64, to: u64, slots: &SlotSet) -> Result<()> {
+        let is_inside = |loss: &Loss| loss.before < to && loss.after.is_none_or(|after| from < after);
+        let Some(loss) = self.losses(slots).into_iter().find(is_inside) else { return Ok(()) };
+        let mut hint = format!("end the window with --to {}", format_time(loss.before));
+        hint.extend(loss.after.map(|after| format!(", or begin it with --from {}", format_time(after))));
+        Err(Error::new(ErrorCode::Conflict, format!("the window spans a gap: {}", loss.describe()))
+            .hint(format!("{hint}; {}", self.remedy(&loss))))
+    }
+
+    /// Returns what an operator should know before restoring `wanted` at `time`.
+    pub fn warnings(&self, time: u64, wanted: &SlotSet) -> Vec<String> {
+        let mut warnings: Vec<String> = self.problems.iter().map(Error::to_string).collect();
+        if time != LATEST {
+            for loss in self.losses(wanted).iter().filter(|loss| loss.before < time) {
+                warnings.push(format!("{}; {}", loss.describe(), self.remedy(loss)));
+            }
+        } else if self.is_continued {
+            warnings.push(format!("a later branch continues {:08x}; --list shows it", self.branch));
+        }
+        warnings
+    }
+
+    /// Says when and why each timeline began, apart from the first of each group. Oldest first.
+    pub fn events(&self) -> Vec<String> {
+        let mut events = Vec::new();
+        for (id, timeline) in self.timelines.iter().filter(|(id, _)| id.cause != Cause::Start) {
+            let Some(first) = timeline.segments.iter().find(|segment| segment.until > 0) else { continue };
+            let time = format_time(first.until);
+            events.push(format!(
+                "{time}: group {} is on timeline {}, because {}",
+                id.group, id.number, id.cause
+            ));
+        }
+        events.sort();
+        events
+    }
+
+    fn check_no_loss(&self, wanted: &SlotSet) -> Result<()> {
+        let losses = self.losses(wanted);
+        if losses.is_empty() {
+            return Ok(());
+        }
+        let events: Vec<String> = losses.iter().map(Loss::describe).collect();
+        let mut choices: Vec<String> = losses.iter().map(|loss| self.remedy(loss)).collect();
+        choices.push(format!("for the latest state as it is, add --branch {:08x}", self.branch));
+        Err(Error::new(ErrorCode::Conflict, events.join("; ")).hint(choices.join("; ")))
+    }
+
+    fn remedy(&self, loss: &Loss) -> String {
+        let TimelineId { group, cause, .. } = loss.timeline;
+        let location = shell_quote(&self.location);
+        let mut command =
+            format!("catstore restore {location} --group {group} --at {}", format_time(loss.before));
+        if self.is_chosen {
+            command += &format!(" --branch {:08x}", self.branch);
+        }
+        // Whatever exists after a reset is newer than the backup.
+        if cause == Cause::Reset {
+            command += " --if-absent";
+        }
+        format!("to bring back the keys of group {group} alone, run `{command}`")
+    }
+
+    fn losses(&self, wanted: &SlotSet) -> Vec<Loss> {
+        let chains = self.chains();
+        let mut losses = Vec::new();
+        for &timeline in self.timelines.keys().filter(|id| id.cause.loses_writes()) {
+            let of_group = || chains.iter().filter(|chain| chain.timeline.group == timeline.group);
+            let Some(last) = of_group().rfind(|chain| chain.timeline < timeline) else { continue };
+            let (affected, _) = assign(&[*last], LATEST, wanted);
+            if !affected.is_empty() {
+                let next = of_group().find(|chain| chain.timeline >= timeline);
+                losses.push(Loss {
+                    timeline,
+                    before: last.until,
+                    after: next.map(|chain| chain.base.time + 1),
+                });
+            }
+        }
+        losses
+    }
+}
+
+fn read_inventory(objects: &Objects) -> Result<Inventory> {
+    let mut inventory = Inventory::read(objects)?;
+    if inventory.sessions.is_empty() {
+        return Err(Error::new(ErrorCode::Usage, format!("{} holds no repository", objects.name))
+            .hint("give the location that `catstore backup --follow` writes to"));
+    }
+    match inventory.marker_problem.take() {
+        Some(error) => Err(error),
+        None => Ok(inventory),
+    }
+}
+
+fn read_branch(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Catalog> {
+    let inventory = read_inventory(objects)?;
+    let tips = inventory.tips(None, objects)?;
+    let read = |session: &Session| inventory.catalog(source_at(&inventory, session, time), objects);
+    if let Some(id) = branch {
+        let session = inventory.sessions.get(&id).ok_or_else(|| {
+            Error::new(ErrorCode::Conflict, format!("{} has no branch {id:08x}", objects.name)).hint(
+                "it may be the repository of another cluster; `catstore restore --list` shows its branches",
+            )
+        })?;
+        let is_continued =
+            tips.iter().all(|tip| tip.id != id) && tips.iter().any(|tip| inventory.descends(tip, session));
+        return Ok(Catalog { is_chosen: true, is_continued, ..read(session)? });
+    }
+    for tip in &tips {
+        if let Some(error) = inventory.problems.get(&tip.id) {
+            return Err(error.clone().hint("choose a branch from --list with --branch"));
+        }
+    }
+    if let [only] = tips[..] {
+        return read(only);
+    }
+
+    // The branches agree up to the first session that some of them lack.
+    let sessions = tips.iter().flat_map(|tip| inventory.lineage(tip));
+    let separate = sessions.filter(|session| tips.iter().any(|tip| !inventory.descends(tip, session)));
+    let fork = separate.map(|session| session.start.moment).min().unwrap_or(0);
+    if time > fork {
+        return Err(fork_error(&inventory, &tips, &objects.name, time));
+    }
+    // They may differ in what has expired.
+    for tip in &tips[1..] {
+        let catalog = read(tip)?;
+        if catalog.periods(&SlotSet::all()).iter().any(|period| period.contains(&time)) {
+            return Ok(catalog);
+        }
+    }
+    read(tips[0])
+}
+
+/// Returns `last`, or for a `time` before its cluster was restored, the session that it was restored from.
+fn source_at<'a>(inventory: &'a Inventory, last: &'a Session, time: u64) -> &'a Session {
+    let restored = inventory.lineage(last).filter(|session| session.is_restored);
+    let later = restored.take_while(|session| time <= session.time);
+    later.filter_map(|session| inventory.parent(session)).last().unwrap_or(last)
+}
+
+fn fork_error(inventory: &Inventory, tips: &[&Session], location: &str, time: u64) -> Error {
+    let last_times = inventory.last_times();
+    let at = if time == LATEST { String::new() } else { format!(" --at {}", format_time(time)) };
+    let choice = |tip: &&Session| {
+        format!(
+            "`catstore restore {}{at} --branch {:08x}` (cluster {}, whose archiver ran from {} to {})",
+            shell_quote(location),
+            tip.id,
+            tip.cluster,
+            format_time(tip.time),
+            format_time(last_times[&tip.id])
+        )
+    };
+    let choices: Vec<String> = tips.iter().map(choice).collect();
+    let detail =
+        format!("{location} has {} branches, because the cluster was copied or rolled back", tips.len());
+    Error::new(ErrorCode::Conflict, detail)
+        .hint(format!("run {}, with your other options; each archiver logs its branch", choices.join(" or ")))
+}

@@ -1,0 +1,122 @@
+//! The repository knows what its operator meant, and a restore never guesses.
+
+use super::{Repository, format, now};
+use catstore_harness::redis_client::Redis;
+use catstore_harness::{Node, TestEnv, copy_dir, run_command, slot_counts, wait_until};
+use rustix::process::Signal;
+use std::fs;
+
+/// Runs an archiver until it has caught up, and returns its output.
+fn archive(repository: &Repository<'_>, node: &Node, options: &[&str]) -> String {
+    let archiver = repository.follow(&node.address(), options);
+    repository.catch_up();
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0)
+}
+
+/// Runs the command with this position among those that `message` suggests.
+fn follow_advice(repository: &Repository<'_>, message: &str, position: usize, node: &Node) {
+    let advice = message.split("`catstore ").nth(position + 1).expect(message).split('`').next().unwrap();
+    let mut command = repository.command(&advice.split(' ').collect::<Vec<_>>());
+    command.args(["--master", &node.address(), "--yes"]);
+    run_command(command, b"").assert_exit(0);
+}
+
+#[test]
+fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
+    let env = TestEnv::new();
+    let master = env.master();
+    let _healthy = env.worker(&master);
+    let mut lost = env.worker(&master);
+    wait_until("the slots are balanced", || {
+        (slot_counts(master.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    let keys: Vec<String> = (0..20).map(|number| format!("key{number}")).collect();
+    for key in &keys {
+        master.put(key, "old");
+    }
+    let repository = Repository::directory(&env);
+    let _archiver = repository.follow(&master.address(), &[]);
+    repository.catch_up();
+
+    lost.kill();
+    wait_until("the worker is dead", || {
+        (master.get("/master").json()["workers"][1]["alive"] == false).then_some(())
+    });
+    let _empty = env.worker_with(&master, &["--replace", "1", "--accept-data-loss"]);
+    repository.catch_up();
+    let (deleted, gone): (Vec<_>, Vec<_>) = keys.iter().partition(|key| master.value(key).is_some());
+    assert!(!deleted.is_empty() && !gone.is_empty());
+    Redis::connect(master.port).unwrap().query("FLUSHALL").unwrap();
+    master.put(gone[0], "new");
+
+    let refusal = repository.restore(&["--master", &master.address(), "--yes"]).assert_exit(4).stderr.clone();
+    assert!(
+        repository.restore(&["--list"]).text().contains("group 1 is on timeline 2, because it was reset")
+    );
+    follow_advice(&repository, &refusal, 0, &master);
+    master.assert_value(gone[0], "new");
+    gone[1..].iter().for_each(|key| master.assert_value(key, "old"));
+    assert!(deleted.iter().all(|key| master.value(key).is_none()));
+}
+
+#[test]
+fn clone_and_original_get_a_branch_each() {
+    let env = TestEnv::new();
+    let mut server = env.server(&[]);
+    let repository = Repository::directory(&env);
+    server.put("owner", "nobody");
+    archive(&repository, &server, &[]);
+    let common = format(repository.periods()[0][1]);
+    server.stop();
+    copy_dir(&server.spec.data, &env.path("snapshot"));
+    // Each continues the archived log without a gap.
+    let owners = ["production", "staging"];
+    for owner in owners {
+        fs::remove_dir_all(&server.spec.data).unwrap();
+        copy_dir(&env.path("snapshot"), &server.spec.data);
+        server.restart();
+        server.put("owner", owner);
+        archive(&repository, &server, &[]);
+        server.stop();
+    }
+
+    let target = env.server(&[]);
+    let refusal = repository.restore(&["--master", &target.address(), "--yes"]).assert_exit(4).stderr.clone();
+    repository.restore(&["--at", &common, "--master", &target.address()]).assert_exit(0);
+    target.assert_value("owner", "nobody");
+    for (position, owner) in owners.iter().enumerate() {
+        follow_advice(&repository, &refusal, position, &target);
+        target.assert_value("owner", owner);
+    }
+}
+
+#[test]
+fn restored_cluster_continues_the_repository_with_its_retention() {
+    let env = TestEnv::new();
+    let old = env.server(&[]);
+    let repository = Repository::directory(&env);
+    old.put("key", "old");
+    archive(&repository, &old, &["--keep", "90d"]);
+    assert!(archive(&repository, &old, &[]).contains("keeping 90d"));
+    let periods = repository.periods();
+    wait_until("a moment is older than five seconds", || (now() > periods[0][0] + 5000).then_some(()));
+    let refusal = repository.follow(&old.address(), &["--keep", "5s"]).assert_exit(2);
+    assert!(refusal.contains("deletes the moments") && refusal.contains("--yes"), "{refusal}");
+    drop(old);
+
+    let new = env.server(&["--await-restore"]);
+    let mut archiver = repository.follow(&new.address(), &[]);
+    archiver.wait_for(&["waiting until"]);
+    repository.restore(&["--master", &new.address()]).assert_exit(0);
+    archiver.wait_for(&["keeping 90d"]);
+    new.put("key", "new");
+    repository.catch_up();
+    assert_eq!(repository.periods()[..1], periods);
+    repository.restore(&["--into", "latest/", "--master", &new.address()]).assert_exit(0);
+    repository
+        .restore(&["--at", &format(periods[0][1]), "--into", "earlier/", "--master", &new.address()])
+        .assert_exit(0);
+    new.assert_value("latest/key", "new");
+    new.assert_value("earlier/key", "old");
+}
