@@ -48,7 +48,10 @@ redisCluster:
 backup:
   # An s3://BUCKET/PREFIX. With it, every write is archived, and any moment can be restored.
   repository: ""
-  keep: 7d
+  # Such as 30d. By default it stays as the repository records it, or is 7d for a new one.
+  keep: ""
+  # Whether a shorter `keep` may delete moments. Otherwise, the archiver refuses to start with it.
+  shorten: false
   # A Secret with the AWS_* variables, or a service account that may write to the bucket.
   existingSecret: ""
   serviceAccountName: ""

@@ -37,7 +37,17 @@ spec:
         - name: backup
           image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
-          args: [backup, --follow, {{ quote .Values.backup.repository }}, --keep, {{ quote .Values.backup.keep }}]
+          args:
+            - backup
+            - --follow
+            - {{ quote .Values.backup.repository }}
+            {{- with .Values.backup.keep }}
+            - --keep
+            - {{ quote . }}
+            {{- end }}
+            {{- if .Values.backup.shorten }}
+            - --yes
+            {{- end }}
           # `catstore restore` in `kubectl exec` reads these variables too.
           env:
             - {name: CATSTORE_MASTER, value: "{{ $name }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}"}
