@@ -255,7 +255,7 @@ fn decode_change(
     };
     let (meta, _) = record::decode_meta(header)?;
     let size = match change {
-        Change::Linked { size } => size,
+        Change::Linked { size } | Change::CreatedByLink { size } => size,
         _ => logged.map_or(meta.size, |value| value.len() as u64),
     };
     let value_type = visible(meta.value_type);

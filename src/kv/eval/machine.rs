@@ -194,6 +194,7 @@ impl StateMachine for Keyspace {
                     | Instruction::Released { .. }
                     | Instruction::Handover { .. }
                     | Instruction::Adopted
+                    | Instruction::Flushed(_)
                     | Instruction::Notify(_)
                     | Instruction::Origin(_)
                     | Instruction::Undo(_)

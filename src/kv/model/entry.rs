@@ -40,6 +40,37 @@ pub enum Change {
         size: u64,
     },
     Evicted,
+    /// The logged form of any write to a key that did not exist before the transaction.
+    Created,
+    /// Both [`Change::Created`] and [`Change::Linked`].
+    CreatedByLink {
+        size: u64,
+    },
+    /// Cleanup has removed expired fields of a hash.
+    FieldsExpired,
+}
+
+impl Change {
+    /// Returns the form of this write for a key that did not exist.
+    pub fn as_creation(self) -> Change {
+        match self {
+            Change::Linked { size } => Change::CreatedByLink { size },
+            Change::Removed { .. } | Change::CreatedByLink { .. } => self,
+            _ => Change::Created,
+        }
+    }
+
+    /// Returns the net effect of a transaction that has made an `earlier` change to the same key.
+    pub fn after(self, earlier: Change) -> Change {
+        match (earlier, self) {
+            (Change::Created | Change::CreatedByLink { .. }, _) => self.as_creation(),
+            (Change::Removed { cause: Removal::Deleted, .. }, Change::Created) => Change::Set,
+            (Change::Removed { cause: Removal::Deleted, .. }, Change::CreatedByLink { size }) => {
+                Change::Linked { size }
+            }
+            _ => self,
+        }
+    }
 }
 
 /// Why a key was removed.
@@ -79,6 +110,8 @@ pub enum Instruction {
     Undo(u64),
     /// The transaction of an undo writes this element, rather than the whole key.
     UndoneElement { key: Blob, name: Blob },
+    /// Precedes `Clear`, and tells how many keys each database loses.
+    Flushed(Vec<(u8, u64)>),
 }
 
 /// An element of a log entry.

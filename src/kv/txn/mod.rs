@@ -688,6 +688,9 @@ impl<'a> Txn<'a> {
         };
         self.migrations_mut().mark_purged();
         self.control_mut().cleared_at = index + 1;
+        let counts = self.database_counts();
+        let removed = counts.iter().map(|(database, count)| (database, count.keys.unsigned_abs()));
+        self.push_instruction(Instruction::Flushed(removed.collect()));
         self.push_instruction(Instruction::Clear);
     }
 

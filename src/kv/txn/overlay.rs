@@ -245,7 +245,7 @@ impl Overlay {
     }
 
     /// Records a write, and returns whether it supersedes an earlier write in the same transaction.
-    pub fn write(&mut self, row: &[u8], contents: Contents<'_>, change: Option<Change>) -> Result<bool> {
+    pub fn write(&mut self, row: &[u8], contents: Contents<'_>, mut change: Option<Change>) -> Result<bool> {
         let (mutation, attachment, omitted) = match contents {
             Contents::Deleted => (Mutation::Delete, None, 0),
             Contents::Row(row) => (Mutation::Put(row), None, 0),
@@ -261,12 +261,15 @@ impl Overlay {
         if self.payload.len() == self.committed.payload {
             EntryItem::Transaction.append_to(&mut self.payload)?;
         }
+        let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
+        let superseded = previous.filter(|position| *position >= self.committed.writes);
+        if let Some(position) = superseded {
+            change = change.map(|change| self.net_change(position, change));
+        }
         let start = self.payload.len();
         EntryItem::Write { row, mutation, change }.append_to(&mut self.payload)?;
         let item = start..self.payload.len();
         let size = (self.payload.len() - start + omitted) as u64;
-        let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
-        let superseded = previous.filter(|position| *position >= self.committed.writes);
         if let Some(position) = superseded {
             self.writes[position].superseded = true;
             self.sizes.pending_bytes -= self.writes[position].size;
@@ -276,6 +279,14 @@ impl Overlay {
         self.sizes.pending_rows += u64::from(superseded.is_none());
         self.writes.push(Write { item, attachment, size, previous, superseded: false });
         Ok(superseded.is_some())
+    }
+
+    /// Returns the net effect of the write at `position` and the `change` that supersedes it.
+    fn net_change(&self, position: usize, change: Change) -> Change {
+        match entry::items(&self.payload[self.writes[position].item.clone()]).next() {
+            Some(Ok(EntryItem::Write { change: Some(earlier), .. })) => change.after(earlier),
+            _ => change,
+        }
     }
 
     /// Adds a notification, which counts toward the size of the transaction with the memory that it takes.

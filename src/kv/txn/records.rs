@@ -416,8 +416,14 @@ impl Txn<'_> {
     }
 
     /// Stores the header of a collection.
-    pub fn store_header(&mut self, entry: &KeyEntry<'_>, meta: Meta, header: Blob) -> Result<(), Failure> {
-        self.replace(entry, meta, Body::Inline(header), Change::Set).map(drop)
+    pub fn store_header(
+        &mut self,
+        entry: &KeyEntry<'_>,
+        meta: Meta,
+        header: Blob,
+        change: Change,
+    ) -> Result<(), Failure> {
+        self.replace(entry, meta, Body::Inline(header), change).map(drop)
     }
 
     /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
@@ -593,6 +599,7 @@ impl Txn<'_> {
         };
         let is_link = matches!(contents, Contents::Link { .. });
         let change = if is_link { Change::Linked { size: meta.size } } else { change };
+        let change = if entry.exists() { change } else { change.as_creation() };
         self.write(&entry.row, contents, Some(change))?;
         Ok(meta.version)
     }

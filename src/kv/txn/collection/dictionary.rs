@@ -14,6 +14,7 @@ use super::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, pick};
 use super::members::Row;
 use super::{Collection, HeaderState};
 use crate::encoding::codec::Blob;
+use crate::kv::model::entry::Change;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::txn::{KeyEntry, Txn};
@@ -178,6 +179,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             self.expired -= 1;
             removed += 1;
         }
+        self.stored.change = Change::FieldsExpired;
         txn.without_growth(|txn| self.save(txn, "hexpired")).map(|()| removed)
     }
 

@@ -68,6 +68,8 @@ pub struct Collection<'k, S> {
     pub(super) field_expiry: Option<Box<FieldExpiry>>,
     entry: KeyEntry<'k>,
     exists: bool,
+    /// What saving it is logged as.
+    change: Change,
 }
 
 impl<'k, S: HeaderState> Collection<'k, S> {
@@ -101,7 +103,16 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         let tree = Tree::open(entry.slot(), &root, Self::sizes(txn))?;
         let field_expiry = entry.meta().and_then(|meta| meta.field_expiry.clone());
         entry.keep_rows();
-        Ok(Collection { state, members, tree, expires, field_expiry, entry, exists: true })
+        Ok(Collection {
+            state,
+            members,
+            tree,
+            expires,
+            field_expiry,
+            entry,
+            exists: true,
+            change: Change::Set,
+        })
     }
 
     /// Like [`Collection::replace`], but for a key that has already been looked up.
@@ -116,6 +127,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             field_expiry: None,
             entry,
             exists: false,
+            change: Change::Set,
         }
     }
 
@@ -168,7 +180,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             collection: Some(CollectionMeta { length, bytes }),
             ..Meta::default()
         };
-        txn.store_header(&self.entry, meta, header)
+        txn.store_header(&self.entry, meta, header, self.change)
     }
 
     /// Like [`Collection::save`], but also reports `event`. If the key is deleted, that is reported afterwards.
