@@ -64,6 +64,9 @@ pub struct SavedDatabases {
     pub version: (u64, u64),
     /// The databases that have settings or tokens.
     pub settings: BTreeMap<u8, DatabaseSettings>,
+    /// The [generations](DatabaseSettings::generation) of all databases that have ever been dropped.
+    #[serde(default)]
+    pub generations: BTreeMap<u8, u32>,
     pub tokens: Vec<DatabaseToken>,
     /// The names of the groups that databases are pinned to. Another cluster gives them other IDs.
     pub group_names: BTreeMap<u32, String>,
@@ -136,8 +139,10 @@ impl Topology {
     pub fn save_databases(&self) -> SavedDatabases {
         let claimed = (0..DATABASE_COUNT).filter(|number| !self.is_unclaimed(*number));
         let groups = self.databases.values().filter_map(|settings| settings.pinned_to);
+        let generations = self.databases.iter().map(|(number, settings)| (*number, settings.generation));
         SavedDatabases {
             version: self.version(),
+            generations: generations.filter(|(_, generation)| *generation > 0).collect(),
             settings: claimed.map(|number| (number, self.settings_of(number))).collect(),
             tokens: self.tokens.clone(),
             group_names: groups.filter_map(|group| Some((group, self.group(group).name?))).collect(),

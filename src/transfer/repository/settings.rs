@@ -33,7 +33,7 @@ impl Record {
         format!("{DIRECTORY}{:06}-{}-{:08x}.json", self.number, self.time, self.session)
     }
 
-    fn read(&self, objects: &Objects) -> Result<SavedDatabases> {
+    pub fn read(&self, objects: &Objects) -> Result<SavedDatabases> {
         format::unseal(&self.path(), &objects.get(&self.path())?)
     }
 }
@@ -94,7 +94,11 @@ impl Recorder {
         if let Some(saved) = &mut self.saved {
             // The node that has answered may lag behind.
             let is_stale = current.version < saved.version;
-            if is_stale || (current.settings == saved.settings && current.tokens == saved.tokens) {
+            if is_stale
+                || (current.settings == saved.settings
+                    && current.generations == saved.generations
+                    && current.tokens == saved.tokens)
+            {
                 saved.version = saved.version.max(current.version);
                 return Ok(());
             }
