@@ -6,17 +6,18 @@ use super::gc::{self, GARBAGE_ALLOWANCE, GcOptions};
 use super::leveldb::{LevelDbContext, LevelDbState};
 use super::log::SEGMENT_SIZE;
 use super::memtable::Memtable;
-use super::state::{State, WriteBatch};
+use super::state::{State, View, WriteBatch};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog, ValueLogWriter};
 use crate::error::Result;
 use crate::system::{scale_to_memory, spawn};
 use std::borrow::Cow;
 use std::fs::File;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use tempfile::TempDir;
 
-const MEMTABLE_BYTES: usize = 32 << 20;
+/// An undo has several states open at a time.
+const MEMTABLE_BYTES: usize = 8 << 20;
 /// Garbage is looked for whenever this many bytes of values have been written.
 const COLLECTION_INTERVAL: usize = 256 << 20;
 
@@ -26,6 +27,7 @@ pub struct ScratchState {
     values: ValueLogWriter,
     /// The size of the values that were written since the last collection.
     written: usize,
+    views: Vec<Weak<dyn View>>,
     context: LevelDbContext,
     index_dir: TempDir,
     dir: TempDir,
@@ -51,12 +53,25 @@ impl ScratchState {
         let values = value_log.writer();
         let context = LevelDbContext { cache_size: 0, value_log, lock };
         let (state, index_dir) = create_index(dir.path(), &context)?;
-        Ok(ScratchState { state, values, written: 0, context, index_dir, dir })
+        Ok(ScratchState { state, values, written: 0, views: Vec::new(), context, index_dir, dir })
     }
 
     /// Large values can be read from it only after [`ScratchState::flush`].
     pub fn state(&self) -> &Arc<dyn State> {
         &self.state
+    }
+
+    /// Returns a view that remains readable after later writes and clears. It must not outlive the state.
+    pub fn view(&mut self) -> Result<Arc<dyn View>> {
+        self.values.write_unsynced()?;
+        let view = self.state.view()?;
+        self.views.retain(|view| view.strong_count() > 0);
+        self.views.push(Arc::downgrade(&view));
+        Ok(view)
+    }
+
+    fn has_views(&self) -> bool {
+        self.views.iter().any(|view| view.strong_count() > 0)
     }
 
     pub fn write(&mut self, mut batch: WriteBatch) -> Result<()> {
@@ -75,6 +90,9 @@ impl ScratchState {
     pub fn clear(&mut self) -> Result<()> {
         let (state, index_dir) = create_index(self.dir.path(), &self.context)?;
         self.state = state;
+        // An index that may still be read is deleted with the rest of the directory.
+        let is_in_use = self.has_views();
+        self.index_dir.disable_cleanup(is_in_use);
         self.index_dir = index_dir;
         Ok(())
     }
@@ -86,9 +104,9 @@ impl ScratchState {
         self.state.flush()
     }
 
-    /// Reclaims the space of overwritten values from time to time. No view may exist.
+    /// Reclaims the space of overwritten values from time to time, unless there is a [view](ScratchState::view).
     pub fn collect_garbage(&mut self) -> Result<()> {
-        if self.written < COLLECTION_INTERVAL {
+        if self.written < COLLECTION_INTERVAL || self.has_views() {
             return Ok(());
         }
         self.written = 0;

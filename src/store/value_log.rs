@@ -477,15 +477,25 @@ impl ValueLogWriter {
 
     /// Writes and syncs the buffer.
     fn flush_buffer(&mut self) -> io::Result<()> {
-        let Some(file) = &self.file else { return Ok(()) };
         if self.buffer.is_empty() {
             return Ok(());
         }
+        self.write_buffer()?;
+        // Sync in small increments, so that a large backlog never delays the Raft log's fsync.
+        self.file.as_ref().map_or(Ok(()), |file| file.sync())
+    }
+
+    fn write_buffer(&mut self) -> io::Result<()> {
+        let Some(file) = &self.file else { return Ok(()) };
         file.write_at(&self.buffer, self.offset.into())?;
         self.offset += self.buffer.len() as u32;
         self.buffer.clear();
-        // Sync in small increments, so that a large backlog never delays the Raft log's fsync.
-        file.sync()
+        Ok(())
+    }
+
+    /// Makes the values appended so far readable. They may never become durable, so this is only for a temporary state.
+    pub(super) fn write_unsynced(&mut self) -> Result<()> {
+        self.write_buffer().map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))
     }
 
     /// Makes all values appended so far durable.

@@ -3,8 +3,11 @@
 //! A value of any type and size is a sequence of [`Fragment`]s of about 1 MiB, or of one larger item. [`export`] reads fragments from a snapshot,
 //! and [`load`] turns them into transactions.
 
+pub mod describe;
+pub mod events;
 pub mod export;
 pub mod load;
+pub mod marks;
 pub mod replay;
 pub mod state;
 

@@ -4,13 +4,13 @@
 //! and with them the time. A replay may stop after any such entry.
 
 use crate::api::SlotSet;
-use crate::api::slots::SlotTable;
+use crate::api::slots::{SlotTable, database_of_slot, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
 use crate::kv::model::Counters;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
-use crate::kv::txn::Config;
+use crate::kv::txn::{Config, Published};
 use crate::kv::types::archive::HoldCommand;
 use crate::replica::raft::snapshot;
 use crate::replica::{StateMachine as _, parse_payload};
@@ -52,7 +52,7 @@ pub struct EntrySummary {
     pub has_changes: bool,
 }
 
-fn items(payload: &[u8]) -> Result<impl Iterator<Item = Result<EntryItem<'_>>>> {
+pub(super) fn items(payload: &[u8]) -> Result<impl Iterator<Item = Result<EntryItem<'_>>>> {
     Ok(entry::items(if payload.is_empty() { payload } else { parse_payload(payload, entry::FORMAT)?.1 }))
 }
 
@@ -101,11 +101,83 @@ pub fn next_chunk(chunk: &[u8]) -> Result<Option<Vec<u8>>> {
     Ok(if chunk.last { None } else { chunk.end })
 }
 
+/// The size of [`DatabaseRows::sources`].
+const SOURCE_WORDS: usize = 1 << 19;
+
+/// The rows that the replay of one database needs.
+///
+/// `MOVE` and `COPY` log a link to a large value instead of its bytes, so that they work at any size. A replay that meets a
+/// link to another database has to start again, with the *sources* of such links as well.
+#[derive(Debug, Clone)]
+pub struct DatabaseRows {
+    database: u8,
+    /// A bit for the hash of each source, or empty. A collision only replays another row.
+    sources: Vec<u64>,
+}
+
+impl DatabaseRows {
+    pub fn new(database: u8) -> DatabaseRows {
+        DatabaseRows { database, sources: Vec::new() }
+    }
+
+    /// Adds the sources that an entry needs. They may be links themselves, so entries must be passed from last to first.
+    pub fn add_sources(&mut self, payload: &[u8]) -> Result<()> {
+        self.sources.resize(SOURCE_WORDS, 0);
+        for item in items(payload)? {
+            if let Some(source) = self.missing_source(&item?) {
+                let (word, bit) = source_bit(source);
+                self.sources[word] |= bit;
+            }
+        }
+        Ok(())
+    }
+
+    fn missing_source<'a>(&self, item: &EntryItem<'a>) -> Option<&'a [u8]> {
+        let EntryItem::Write { row, mutation: Mutation::LinkValue { source, .. }, .. } = *item else {
+            return None;
+        };
+        (self.contains(row) && !self.contains(source)).then_some(source)
+    }
+
+    fn is_own(&self, row: &[u8]) -> bool {
+        if let Some(key) = keys::record_key(row) {
+            return split_database(key).0 == self.database;
+        }
+        if let Some(slot) = keys::decode_slot(row) {
+            return database_of_slot(slot) == self.database;
+        }
+        row == keys::COUNTERS_ROW
+            || row == keys::SLOTS_ROW
+            || row == keys::CONTROL_ROW
+            || keys::decode_catalog(row).is_some()
+    }
+
+    fn is_source(&self, row: &[u8]) -> bool {
+        if self.sources.is_empty() || !keys::holds_value(row) {
+            return false;
+        }
+        let (word, bit) = source_bit(row);
+        self.sources[word] & bit != 0
+    }
+
+    fn contains(&self, row: &[u8]) -> bool {
+        self.is_own(row) || self.is_source(row)
+    }
+}
+
+fn source_bit(row: &[u8]) -> (usize, u64) {
+    let hash = crc32fast::hash(row) as usize;
+    (hash / 64 % SOURCE_WORDS, 1 << (hash % 64))
+}
+
 /// The rows of a group, rebuilt in a temporary directory.
 pub struct Replay {
     rows: ScratchState,
     /// The rows before the transaction of which only some parts have been applied.
     before: Option<Arc<dyn View>>,
+    only: Option<DatabaseRows>,
+    /// What [`Replay::peek`] publishes, apart from the counters.
+    published: Published,
 }
 
 impl Replay {
@@ -113,12 +185,37 @@ impl Replay {
     pub fn new(dir: &Path) -> Result<Replay> {
         let mut rows = ScratchState::create(dir)?;
         rows.write(initial_rows(&SlotTable::default())?)?;
-        Ok(Replay { rows, before: None })
+        let published =
+            Published { slots: Arc::new(SlotTable::with_single_owner(0)), ..Published::default() };
+        Ok(Replay { rows, before: None, only: None, published })
+    }
+
+    /// Like [`Replay::new`], but ignores all other rows.
+    pub fn of_database(dir: &Path, rows: DatabaseRows) -> Result<Replay> {
+        Ok(Replay { only: Some(rows), ..Replay::new(dir)? })
+    }
+
+    /// Returns whether an entry can be applied only after [`DatabaseRows::add_sources`].
+    pub fn lacks_sources(&self, payload: &[u8]) -> Result<bool> {
+        let Some(only) = self.only.as_ref().filter(|only| only.sources.is_empty()) else { return Ok(false) };
+        for item in items(payload)? {
+            if only.missing_source(&item?).is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn needs(&self, row: &[u8]) -> bool {
+        // An export does not read the expiry index.
+        self.only.as_ref().map_or_else(|| keys::decode_expiry(row).is_none(), |only| only.contains(row))
     }
 
     /// Adds a chunk of the base.
     pub fn load(&mut self, chunk: &[u8]) -> Result<()> {
-        self.write(snapshot::decode(chunk)?.rows)
+        let mut batch = snapshot::decode(chunk)?.rows;
+        batch.changes.retain(|(row, _)| self.needs(row));
+        self.write(batch)
     }
 
     /// Applies the next entry.
@@ -129,7 +226,9 @@ impl Replay {
             match item? {
                 EntryItem::Write { row, mutation, .. } => {
                     is_complete |= row == keys::COUNTERS_ROW;
-                    batch.changes.push((row.to_vec(), self.contents(mutation)?));
+                    if self.needs(row) {
+                        batch.changes.push((row.to_vec(), self.contents(row, mutation)?));
+                    }
                 }
                 EntryItem::Instruction(Instruction::Clear) => {
                     batch = initial_rows(&SlotTable::default())?;
@@ -146,12 +245,12 @@ impl Replay {
         if is_complete {
             self.before = None;
         } else if self.before.is_none() {
-            self.before = Some(self.rows.state().view()?);
+            self.before = Some(self.rows.view()?);
         }
         self.write(batch)
     }
 
-    fn contents(&self, mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
+    fn contents(&self, row: &[u8], mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
         Ok(Some(match mutation {
             Mutation::Delete => return Ok(None),
             Mutation::Put(value) => value.to_vec(),
@@ -161,16 +260,30 @@ impl Replay {
                     .before
                     .as_ref()
                     .map_or_else(|| self.rows.state().get(source), |view| view.get(source));
-                linked_record(header, source, record?)?
+                match linked_record(header, source, record?) {
+                    // Nothing needs this version of another database's row, or else its source would be here.
+                    Err(_) if self.only.as_ref().is_some_and(|only| !only.is_own(row)) => return Ok(None),
+                    linked => linked?,
+                }
             }
         }))
     }
 
-    fn write(&mut self, mut batch: WriteBatch) -> Result<()> {
-        // An export does not read the expiry index.
-        batch.changes.retain(|(row, _)| keys::decode_expiry(row).is_none());
+    fn write(&mut self, batch: WriteBatch) -> Result<()> {
         self.rows.write(batch)?;
-        if self.before.is_none() { self.rows.collect_garbage() } else { Ok(()) }
+        self.rows.collect_garbage()
+    }
+
+    /// Returns the keys after the last complete transaction. This is cheap, because the snapshot has no key counts, and claims
+    /// all slots. It remains readable while the replay continues, and must not outlive it.
+    pub fn peek(&mut self) -> Result<Snapshot> {
+        let view = match &self.before {
+            Some(view) => Arc::clone(view),
+            None => self.rows.view()?,
+        };
+        let counters = Counters::decode(&view.get(&keys::COUNTERS_ROW)?.unwrap_or_default())?;
+        let published = Published { counters, ..self.published.clone() };
+        Ok(Snapshot { view, state: Arc::clone(self.rows.state()), published })
     }
 
     /// Returns the state after the last entry. It must not outlive the replay.

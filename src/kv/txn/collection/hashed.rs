@@ -11,7 +11,7 @@ use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-const POSITION_LEN: usize = 6;
+pub(crate) const POSITION_LEN: usize = 6;
 const MAX_POSITION: u64 = (1 << (8 * POSITION_LEN)) - 1;
 /// The maximum number of members in a packed sorted set, and in a set or sorted set that is scanned in one page.
 pub const SMALL_COLLECTION_LEN: u64 = 128;
