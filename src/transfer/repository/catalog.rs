@@ -63,6 +63,12 @@ impl Chain<'_> {
         self.segments.last().map_or(self.base.index, |segment| segment.last)
     }
 
+    /// Returns whether the group may have had any of `slots` in it.
+    pub fn may_hold(&self, slots: &SlotSet) -> bool {
+        self.base.slots.overlaps(slots)
+            || self.handovers.iter().any(|handover| handover.slots.overlaps(slots))
+    }
+
     /// Calls [`crossing`] for its segments.
     pub fn crossing(&self, time: u64) -> Option<Crossing> {
         crossing(self.base.time, self.segments.iter().map(|segment| segment.until), time)

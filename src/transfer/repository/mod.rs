@@ -20,13 +20,18 @@
 pub mod archiver;
 pub mod branches;
 pub mod catalog;
+pub mod changes;
+pub mod chart;
 mod choice;
 mod format;
+pub mod key_history;
 mod log_reader;
 pub mod objects;
+mod playback;
 pub mod recent;
 pub mod restore;
 mod retention;
 mod route;
 mod settings;
 mod share;
+pub mod window;

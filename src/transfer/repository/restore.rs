@@ -3,6 +3,7 @@
 
 use super::catalog::{Catalog, Cut, LATEST};
 use super::objects::Objects;
+use super::playback::replay_database;
 use super::route::{ChainReader, Check, Route, scratch_error};
 use crate::api::slots::{database_slots, slot, slots_in};
 use crate::client::Client;
@@ -88,7 +89,12 @@ impl Restore<'_> {
         loader.iter_mut().for_each(|loader| loader.if_absent = self.options.if_absent);
         let mut restored = Restored::default();
         for route in &routes {
-            let replay = reader.read(&route.cut.chain, route.last, || Replay::new(self.scratch));
+            let replay = match self.options.database {
+                Some(database) => {
+                    replay_database(reader, self.scratch, &route.cut.chain, route.last, database)
+                }
+                None => reader.read(&route.cut.chain, route.last, || Replay::new(self.scratch)),
+            };
             let result = replay.and_then(|mut replay| {
                 self.write(
                     &route.cut,

@@ -48,6 +48,9 @@ pub(super) trait Sink {
     /// Labels the progress bar.
     const VERB: &str;
 
+    /// Is told first which base it gets.
+    fn begin(&mut self, _base_index: u64) {}
+
     fn load(&mut self, chunk: &[u8]) -> Result<()>;
 
     fn apply(&mut self, payload: &[u8]) -> Result<()>;
@@ -105,6 +108,7 @@ impl ChainReader<'_> {
             let size = chain.base.size() + chain.segments.iter().map(|segment| segment.size).sum::<u64>();
             let bar = (self.progress)(&format!("{} group {}", S::VERB, chain.timeline.group), size);
             let mut sink = create().map_err(scratch_error)?;
+            sink.begin(chain.base.index);
             match self.read_base(&chain, &mut sink, &bar) {
                 Ok(()) => return self.read_segments(&chain, last, &mut sink, &bar).map(|()| sink),
                 Err(error) if error.code() == ErrorCode::Corrupt => {
