@@ -31,7 +31,7 @@ use keys::{get, list, put, stat, usage, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
 use terminal::output;
-use transfer::{backup, import, restore};
+use transfer::{backup, history, import, restore};
 
 const LONG_ABOUT: &str = "\
 catstore is a distributed key-value store in a single binary. It speaks HTTP
@@ -130,6 +130,11 @@ pub enum CliCommand {
     Verify(verify::Args),
     /// Write an online backup as a tar archive, or archive every write
     Backup(backup::Args),
+    /// Show when keys were created, changed and deleted, or each change of one key
+    ///
+    /// Reads the repository of `catstore backup --follow`. The chart counts each key once for every transaction that wrote
+    /// it. Expiry, eviction and migration do not count. The times are valid for `catstore undo`.
+    History(history::Args),
     /// Restore keys from a backup, or as they were at any moment
     Restore(restore::Args),
     /// Copy the keys of Redis or Valkey, from a running server or from its files
@@ -211,6 +216,7 @@ impl Cli {
             CliCommand::Rebalance(args) => args.run(),
             CliCommand::Drain(args) => args.run(),
             CliCommand::Verify(args) => args.run(),
+            CliCommand::History(args) => args.run(),
             CliCommand::Backup(args) => args.run(),
             CliCommand::Restore(args) => args.run(),
             CliCommand::Import(args) => args.run(),
@@ -247,6 +253,7 @@ impl Cli {
         match &self.command {
             CliCommand::List(args) => args.json,
             CliCommand::Du(args) => args.json,
+            CliCommand::History(args) => args.json,
             CliCommand::Stat(args) => args.json,
             CliCommand::Status(args) => args.json,
             CliCommand::Top(args) => args.json,

@@ -2,6 +2,8 @@
 
 pub mod backup;
 mod destination;
+pub mod history;
 pub mod import;
 mod periods;
 pub mod restore;
+mod source;

@@ -291,7 +291,7 @@ impl<'a> Preparation<'a> {
 }
 
 /// Parses a time as in RFC 3339, or one such as `5m ago`, into Unix milliseconds.
-fn parse_moment(text: &str) -> Result<u64, String> {
+pub(super) fn parse_moment(text: &str) -> Result<u64, String> {
     let millis = match text.strip_suffix("ago") {
         Some(age) => {
             parse_duration(age.trim()).ok().map(|age| wall_clock_ms().saturating_sub(age.as_millis() as u64))

@@ -3,6 +3,7 @@
 //! `make test-backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
 
 mod branches;
+mod history;
 mod outages;
 mod proxy;
 mod undo;

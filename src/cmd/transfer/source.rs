@@ -1,0 +1,98 @@
+//! The repository that `history` and `undo` read, and their temporary directory.
+
+use crate::client::Client;
+use crate::cmd::terminal::{output, progress, signals};
+use crate::encoding::text::{sanitize, shell_quote};
+use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::repository::archiver;
+use crate::transfer::repository::objects::Objects;
+use crate::transfer::repository::window::Reader;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use tempfile::TempDir;
+
+const SCRATCH_PREFIX: &str = "catstore-replay-";
+/// A file that is created in a temporary directory once that is locked.
+const LOCKED_MARKER: &str = "catstore-locked";
+
+pub(super) struct Source {
+    pub objects: Objects,
+    scratch: TempDir,
+    _lock: File,
+}
+
+impl Source {
+    /// Opens the repository at `location`, or else the one that the cluster is archived to.
+    pub fn open(location: Option<&Path>, client: Option<&Client>) -> Result<Source> {
+        let location = match location {
+            Some(location) => location.to_owned(),
+            None => client.map(archiver::repository_of).transpose()?.flatten().map(PathBuf::from).ok_or_else(|| {
+                Error::new(ErrorCode::Usage, "the cluster has no continuous backup")
+                    .hint("name a repository, or start to record history with `catstore backup --follow REPOSITORY`")
+            })?,
+        };
+        if !Objects::is_repository(&location) {
+            return Err(Error::new(
+                ErrorCode::Usage,
+                format!("there is no repository at {} on this machine", location.display()),
+            )
+            .hint("run the command where the archiver runs, or give the location of its repository"));
+        }
+        let objects = Objects::open(&location)?;
+        let (scratch, lock) = create_scratch().map_err(|error| {
+            Error::new(ErrorCode::Io, "cannot create a temporary directory")
+                .cause(error)
+                .hint("set TMPDIR to a directory with room for twice the database")
+        })?;
+        signals::remove_on_signal(scratch.path())?;
+        Ok(Source { objects, scratch, _lock: lock })
+    }
+
+    pub fn reader<'a>(&'a self, client: Option<&'a Client>) -> Reader<'a> {
+        Reader {
+            objects: &self.objects,
+            client,
+            scratch: self.scratch.path(),
+            progress: progress::bytes_bar,
+            report: |line| output::eprint_line(line),
+        }
+    }
+}
+
+/// Creates and locks a temporary directory, after removing those of commands that were killed.
+fn create_scratch() -> io::Result<(TempDir, File)> {
+    for entry in fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
+        let path = entry.path();
+        if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
+            && path.join(LOCKED_MARKER).exists()
+            && File::open(&path).is_ok_and(|directory| directory.try_lock().is_ok())
+        {
+            // It may belong to another user.
+            let _ = fs::remove_dir_all(&path);
+        }
+    }
+    let scratch = tempfile::Builder::new()
+        .prefix(SCRATCH_PREFIX)
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir()?;
+    let lock = File::open(scratch.path())?;
+    if lock.try_lock().is_ok() {
+        File::create(scratch.path().join(LOCKED_MARKER))?;
+    }
+    Ok((scratch, lock))
+}
+
+/// Like [`shell_quote`], for an argument that need not be printable.
+pub(super) fn quote(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if sanitize(text) == text => shell_quote(text),
+        _ => format!("$'{}'", bytes.escape_ascii()),
+    }
+}
+
+/// Formats the ID of an undo.
+pub(super) fn format_run(id: u64) -> String {
+    format!("{id:016x}")
+}
