@@ -141,6 +141,18 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
     }
 }
 
+/// Turns the ID of a `new` cluster into that of a *successor*, which takes the place of the `lost` one. Its first half is
+/// derived from `lost`, so `--cluster-id` stays valid. The IDs differ, so a lost server that returns is still a stranger.
+pub fn successor_id(lost: &str, new: &str) -> String {
+    let half = new.len() / 2;
+    blake3::hash(lost.as_bytes()).to_hex().chars().take(half).chain(new.chars().skip(half)).collect()
+}
+
+/// Returns whether a node whose `--cluster-id` is `pinned` may belong to `cluster`.
+pub fn pin_accepts(pinned: &str, cluster: &str) -> bool {
+    pinned.len() == cluster.len() && (cluster == pinned || cluster == successor_id(pinned, cluster))
+}
+
 /// Returns the address, the cluster and the masters of each member among `answers`.
 pub fn members(answers: &[Answer]) -> impl Iterator<Item = (&String, &String, &Vec<String>)> + Clone {
     answers.iter().filter_map(|(address, answer)| match &answer.as_ref().ok()?.state {

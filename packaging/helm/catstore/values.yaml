@@ -17,7 +17,8 @@ groups:
 clusterId: ""
 # The ID of the cluster whose volume snapshots this release starts from.
 fromCluster: ""
-# Whether a new cluster keeps applications out until `catstore restore` has completed.
+# After the loss of every volume, creates a cluster that keeps applications out until `catstore restore` has completed.
+# clusterId and backup can stay as they are.
 awaitRestore: false
 
 port: 3000

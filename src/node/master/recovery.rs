@@ -6,6 +6,7 @@
 
 use super::Master;
 use crate::clock::{Instant, wall_clock_ms};
+use crate::cluster::founding::pin_accepts;
 use crate::cluster::messages::RecoveryReport;
 use crate::cluster::topology::{RecoveredTopology, Topology, recover};
 use crate::error::{Error, ErrorCode, Result};
@@ -38,7 +39,7 @@ pub fn recover_topology(options: &NodeOptions, workers: &[String]) -> Result<Rec
     check_empty(options, has_stores(&options.data)?)?;
     let recovered = rebuild_topology(&Peers::new(options)?, workers, &[])?;
     let cluster = &recovered.topology.cluster;
-    if options.cluster_id.as_ref().is_some_and(|pinned| pinned != cluster)
+    if options.cluster_id.as_ref().is_some_and(|pinned| !pin_accepts(pinned, cluster))
         || options.from_cluster.as_ref() == Some(cluster)
     {
         let detail = format!("the workers belong to cluster {cluster}, which this master must not join");

@@ -7,7 +7,9 @@
 use super::Shared;
 use super::registration::{Waiter, union};
 use crate::clock::Instant;
-use crate::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};
+use crate::cluster::founding::{
+    Announcement, Answer, Decision, DirectoryState, decide, pin_accepts, successor_id,
+};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address::{host_of, is_loopback};
 use crate::parallel::parallel_map;
@@ -141,7 +143,10 @@ pub fn is_own(shared: &Shared, (_, answer): &Answer) -> bool {
 #[derive(Debug, Clone)]
 pub enum Wanted {
     Any,
+    /// The cluster with this ID, or its [successor](successor_id).
     Cluster(String),
+    /// Like `Cluster`, but a successor is created if neither exists.
+    SuccessorOf(String),
     /// A copy of the cluster with this ID.
     CopyOf(String),
 }
@@ -153,14 +158,18 @@ impl Wanted {
             return Ok(announcement);
         };
         let problem = match self {
-            Wanted::Cluster(id) if id != cluster => format!("belongs to cluster {cluster}"),
+            Wanted::Cluster(id) | Wanted::SuccessorOf(id) if !pin_accepts(id, cluster) => {
+                format!("belongs to cluster {cluster}")
+            }
             Wanted::CopyOf(id) if id == cluster => {
                 format!(
                     "belongs to the original; {peers_option} must name the nodes of the copy, and each of those needs --from-cluster"
                 )
             }
             Wanted::CopyOf(id) if origin.as_ref() != Some(id) => format!("belongs to cluster {cluster}"),
-            Wanted::Any | Wanted::Cluster(_) | Wanted::CopyOf(_) => return Ok(announcement),
+            Wanted::Any | Wanted::Cluster(_) | Wanted::SuccessorOf(_) | Wanted::CopyOf(_) => {
+                return Ok(announcement);
+            }
         };
         Err(Error::new(ErrorCode::WrongCluster, format!("{address} {problem}")))
     }
@@ -211,9 +220,14 @@ pub fn search(
             (_, Wanted::Cluster(id)) => {
                 let errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
                 let reason = format!(
-                    "no member of cluster {id} answers, and this node will not create another cluster; start the members with their data, or correct --cluster-id"
+                    "no member of cluster {id} answers, and this node will not create another cluster; start the members with their data, or correct --cluster-id; if all data is lost, add --await-restore and restore a backup"
                 );
                 errors.fold(reason, |reason, error| format!("{reason}; {error}"))
+            }
+            (Decision::Create(cluster), Wanted::SuccessorOf(lost)) => {
+                let cluster = successor_id(lost, &cluster);
+                log::info!("creating cluster {cluster} in place of {lost}");
+                return Ok(Found::Nothing(cluster));
             }
             (Decision::Create(cluster), _) => {
                 log::info!("creating cluster {cluster}");

@@ -1,6 +1,7 @@
 //! The data directories of a starting node.
 
 use super::name;
+use crate::cluster::founding::pin_accepts;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::{Mode, NodeOptions};
 use crate::store::data_dir::DataDir;
@@ -51,7 +52,7 @@ impl Directories {
             return Err(Error::new(ErrorCode::Conflict, detail).hint("remove the directory `master` from it"));
         }
         if let Some(pinned) = &options.cluster_id
-            && *pinned != cluster
+            && !pin_accepts(pinned, &cluster)
         {
             let detail = format!("{data} belongs to cluster {cluster}, not to {pinned}");
             return Err(Error::new(ErrorCode::Conflict, detail).hint("correct --cluster-id or --data"));

@@ -100,6 +100,7 @@ pub fn find_cluster(
 ) -> Result<Option<Found>> {
     let options = &shared.options;
     let wanted = match (&options.cluster_id, &options.from_cluster) {
+        (Some(lost), None) if options.awaits_restore => Wanted::SuccessorOf(lost.clone()),
         (Some(cluster), _) => Wanted::Cluster(cluster.clone()),
         (None, Some(original)) => Wanted::CopyOf(original.clone()),
         (None, None) if !shared.is_server() && !options.peers.is_empty() => {
@@ -110,7 +111,7 @@ pub fn find_cluster(
     };
     if options.master.is_none() {
         shared.founding.set_state(DirectoryState::Joining);
-    } else if options.cluster_id.is_none() {
+    } else if !matches!(wanted, Wanted::Cluster(_)) {
         // Two copies of the same snapshots must not arrive at the same ID.
         let uuid = match empty_dir {
             Some(dir) => dir.identity().uuid.clone(),
