@@ -70,6 +70,16 @@ pub struct SavedDatabases {
     pub tokens: Vec<DatabaseToken>,
     /// The names of the groups that databases are pinned to. Another cluster gives them other IDs.
     pub group_names: BTreeMap<u32, String>,
+    /// `None` if they have their defaults.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<SavedSettings>,
+}
+
+/// The [settings of a cluster](super::Settings) that commands change. The others come from the command line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SavedSettings {
+    notify_flags: u16,
+    rebalance: bool,
 }
 
 impl SavedDatabases {
@@ -140,7 +150,9 @@ impl Topology {
         let claimed = (0..DATABASE_COUNT).filter(|number| !self.is_unclaimed(*number));
         let groups = self.databases.values().filter_map(|settings| settings.pinned_to);
         let generations = self.databases.iter().map(|(number, settings)| (*number, settings.generation));
+        let super::Settings { notify_flags, rebalance, .. } = self.settings;
         SavedDatabases {
+            cluster: (notify_flags != 0 || !rebalance).then_some(SavedSettings { notify_flags, rebalance }),
             version: self.version(),
             generations: generations.filter(|(_, generation)| *generation > 0).collect(),
             settings: claimed.map(|number| (number, self.settings_of(number))).collect(),
@@ -154,7 +166,7 @@ impl Topology {
         let mut next = self.clone();
         next.epoch += 1;
         next.execute(command)?;
-        if next.databases != self.databases || next.tokens != self.tokens {
+        if next.databases != self.databases || next.tokens != self.tokens || next.settings != self.settings {
             *self = next;
         }
         Ok(TopologyReply::Done)
@@ -299,6 +311,10 @@ impl Topology {
     }
 
     fn restore_databases(&mut self, saved: &SavedDatabases) -> Result<(), TopologyReply> {
+        if let Some(SavedSettings { notify_flags, rebalance }) = saved.cluster {
+            self.settings.notify_flags = notify_flags;
+            self.settings.rebalance = rebalance;
+        }
         for (&number, settings) in &saved.settings {
             let current = self.settings_of(number);
             // Until the cluster opens, the operator may decide on another backup of the same application.

@@ -97,7 +97,8 @@ impl Recorder {
             if is_stale
                 || (current.settings == saved.settings
                     && current.generations == saved.generations
-                    && current.tokens == saved.tokens)
+                    && current.tokens == saved.tokens
+                    && current.cluster == saved.cluster)
             {
                 saved.version = saved.version.max(current.version);
                 return Ok(());
