@@ -3,18 +3,21 @@
 //! A *load* is a sequence of encoded [`LoadStep`]s. It comes from a client, so nothing in it is trusted. The steps
 //! become ordinary commands, which check permissions and limits as usual.
 
-use crate::api::slots::DATABASE_COUNT;
+use crate::api::slots::{DATABASE_COUNT, SLOT_COUNT};
 use crate::api::{Item, KeyType};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
+use crate::kv::model::libraries::LibraryOwner;
 use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
 use crate::kv::types::command::Command;
-use crate::kv::types::function::{FunctionCommand, Update};
+use crate::kv::types::function::{CopyStep, FunctionCommand, Update};
 use crate::kv::types::hash::HashCommand;
 use crate::kv::types::items::Element;
 use crate::kv::types::key::{ExpireFlags, KeyCommand};
+use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::lock::LockCommand;
+use crate::kv::types::restore::RestoreCommand;
 use crate::kv::types::set::SetCommand;
 use crate::kv::types::sorted_set::SortedSetCommand;
 use crate::kv::types::string::{Set, StringCommand};
@@ -77,6 +80,10 @@ pub enum LoadStep {
     Require(Blob, Guard),
     /// Logs the ID of the undo that sends the load.
     TagUndo(u64),
+    /// Asks for the encoded catalog of this owner. It must be the only step.
+    ReadLibraries(LibraryOwner),
+    /// A command other than a fence must be the only step. Its reply is that of the load.
+    Restore(RestoreCommand),
 }
 
 /// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
@@ -204,6 +211,12 @@ impl Builder {
             (LoadStep::Lock(command), _) => self.push(Command::Lock(Box::new(command))),
             (LoadStep::Libraries(update), _) if update.owner.database() < Some(DATABASE_COUNT) => {
                 self.push(FunctionCommand::Update(update));
+            }
+            (LoadStep::ReadLibraries(owner), _) if owner.database() < Some(DATABASE_COUNT) => {
+                self.push(FunctionCommand::Copy(owner, CopyStep::Fetch));
+            }
+            (LoadStep::Restore(command), _) if command.slot() < Some(SLOT_COUNT) => {
+                self.push(KeyspaceCommand::Restore(command));
             }
             (LoadStep::Command { database: database @ ..DATABASE_COUNT, arguments }, _) => {
                 let arguments: Vec<Bytes> = arguments.into_iter().map(|argument| argument.0).collect();

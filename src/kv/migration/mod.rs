@@ -59,5 +59,5 @@ mod transfer;
 
 pub use migrator::{Inputs, Migrator, MigratorAction};
 pub use outbox::record_changes;
-pub use steps::{Adopt, Import, Step, execute};
+pub use steps::{Adopt, Import, SKIPPED_VERSIONS, Step, execute};
 pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

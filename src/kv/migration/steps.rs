@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 
 /// The number of versions that a forced promotion skips, so that the version of a lost write is never reused for
 /// another value. At 100,000 writes per second, a group would need over a hundred days to use this many.
-const SKIPPED_VERSIONS: u64 = 1 << 40;
+pub const SKIPPED_VERSIONS: u64 = 1 << 40;
 /// Maximum total length of the row keys that one purge examines. Row keys of collection members can be long.
 const MAX_PURGE_BYTES: usize = 8 << 20;
 /// A compaction reads every row, so a purge asks for one only if it has removed this fraction of what remains.

@@ -89,6 +89,7 @@ impl Command {
             Command::Script(script) => script.database_slot(),
             Command::Lock(lock) => Some(lock.slot()),
             Command::Function(command) => command.slot(),
+            Command::Keyspace(KeyspaceCommand::Restore(command)) => command.slot(),
             _ => None,
         };
         self.keys().into_iter().map(Key::slot).chain(database)

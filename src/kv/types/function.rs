@@ -30,7 +30,7 @@ pub enum FunctionCommand {
     Query { database: u8, query: Query },
     /// Runs in the home group. The router then brings the other groups up to date.
     Update(Update),
-    /// Requires the admin role.
+    /// Requires the admin role, except that whoever may use all keys of the owner may fetch its catalog.
     Copy(LibraryOwner, CopyStep),
 }
 
@@ -443,7 +443,11 @@ pub fn read_dump(payload: &[u8]) -> Result<BTreeMap<String, Blob>, CommandError>
 
 impl CopyStep {
     fn execute(&self, owner: LibraryOwner, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-        txn.caller().check_role(Role::Admin)?;
+        if *self == CopyStep::Fetch {
+            txn.caller().check_all_keys(owner.database())?;
+        } else {
+            txn.caller().check_role(Role::Admin)?;
+        }
         // The target of a migration may be the home already, and would not receive a catalog that is installed now.
         txn.check_unfrozen(&owner.slots())?;
         let stamp = txn.catalog_stamp(owner)?;

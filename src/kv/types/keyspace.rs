@@ -4,6 +4,7 @@
 //! that it covers.
 
 use super::archive::HoldCommand;
+use super::restore::RestoreCommand;
 use super::usage::UsageQuery;
 use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
@@ -48,6 +49,7 @@ pub enum KeyspaceCommand {
     Hold(Box<HoldCommand>),
     /// Replies with [`Reply::Usage`].
     Usage(Box<UsageQuery>),
+    Restore(RestoreCommand),
 }
 
 /// The arguments of a listing. Keys are in their stored form.
@@ -69,6 +71,7 @@ impl KeyspaceCommand {
         match self {
             Self::List(_) | Self::Usage(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
             Self::Flush { .. } | Self::Clear | Self::Hold(_) => false,
+            Self::Restore(command) => command.is_read(),
         }
     }
 
@@ -81,13 +84,14 @@ impl KeyspaceCommand {
             | Self::ArchiveTime
             | Self::Hold(_) => false,
             Self::Flush { .. } | Self::Clear => true,
+            Self::Restore(command) => !command.is_read(),
         }
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let caller = txn.caller();
         match self {
-            Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) => Ok(()),
+            Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
             Self::Flush { database } => caller.check_all_keys(*database),
@@ -113,6 +117,7 @@ impl KeyspaceCommand {
                 .as_ref()
                 .map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64))),
             Self::Hold(command) => command.execute(txn),
+            Self::Restore(command) => command.execute(txn),
         }
     }
 }
@@ -240,7 +245,7 @@ fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
     Ok(Reply::Flushed(if is_empty { txn.slots().assigned_slots() } else { SlotSet::default() }))
 }
 
-fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
     check_unlocked(txn, None)?;
     if let Some(id) = txn.migrations().active_id() {
         let detail = format!("migration {id} is in progress in this group");

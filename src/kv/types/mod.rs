@@ -21,6 +21,7 @@ pub mod list;
 pub mod lock;
 pub mod pieces;
 mod publish;
+pub mod restore;
 pub mod scan;
 pub mod script_call;
 pub mod serialization;
