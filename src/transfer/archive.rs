@@ -10,7 +10,7 @@
 
 use super::destination::Contents;
 use super::gzip;
-use crate::api::slots::DATABASE_COUNT;
+use crate::api::slots::{DATABASE_COUNT, SlotTable};
 use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::cluster::topology::SavedDatabases;
 use crate::encoding::percent::decode;
@@ -34,7 +34,7 @@ const INDEX_NAME: &str = "%index.json";
 const ORIGIN_NAME: &str = "%backup.json";
 /// Name of the second entry, which holds the [`ArchivedDatabases`] in JSON.
 const DATABASES_NAME: &str = "%databases.json";
-const MAX_DATABASES_BYTES: usize = 1 << 20;
+const MAX_DATABASES_BYTES: usize = 2 << 20;
 /// Name of the entry with the `FUNCTION DUMP` of the cluster. That of a database has `-NUMBER` appended.
 const LIBRARIES_NAME: &str = "%libraries";
 const BLOCK_LEN: usize = 512;
@@ -104,6 +104,12 @@ pub struct Origin {
 pub struct ArchivedDatabases {
     pub saved: SavedDatabases,
     pub contents: Contents,
+    /// The highest version in any group. An older archive has 0.
+    #[serde(default)]
+    pub version: u64,
+    /// The owners of the slots. An older archive has none.
+    #[serde(default)]
+    pub slots: SlotTable,
 }
 
 #[derive(Serialize, Deserialize)]

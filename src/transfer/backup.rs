@@ -5,6 +5,7 @@
 
 use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, ArchivedDatabases, Origin, PartNumber};
 use super::destination::Contents;
+use super::groups::highest_version;
 use super::gzip;
 use super::volume::{free_bytes, reserve_of_workers};
 use crate::api::slots::{DATABASE_COUNT, database_slots, slot, slots_in};
@@ -328,7 +329,11 @@ impl Backup<'_> {
         for database in listed.iter().filter(|database| database.keys != Some(0)) {
             contents.sizes.insert(database.number, database.bytes.unwrap_or(0));
         }
-        let databases = ArchivedDatabases { saved: self.client.save_databases()?, contents };
+        let backoff = Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT * 9 / 10);
+        let version =
+            backoff.retry(is_transient, || highest_version(self.client, &slots_in(self.database)))?;
+        let slots = self.client.cached_view().slots.clone();
+        let databases = ArchivedDatabases { saved: self.client.save_databases()?, contents, version, slots };
         // Without the flush, this would be discarded together with the first group.
         let written = to.format.begin(&mut to.out, &origin, &databases).and_then(|()| to.out.flush());
         written.map_err(|error| self.write_error(error))

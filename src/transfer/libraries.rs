@@ -1,11 +1,11 @@
-//! Writes libraries of functions into a cluster.
+//! Reads and writes a cluster's libraries of functions.
 
 use super::loader::encode;
 use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::error::{ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
-use crate::kv::libraries::LibraryOwner;
+use crate::kv::libraries::{Catalog, LibraryOwner, decode};
 use crate::kv::types::function::{Edit, Update};
 
 /// Returns the owner whose libraries correspond to those of a Redis server, if that server corresponds to `database`, or to
@@ -26,6 +26,20 @@ pub fn owner_for(client: &Client, database: Option<u8>) -> Result<LibraryOwner> 
     Ok(if has_tokens { LibraryOwner::Database(database) } else { LibraryOwner::Cluster })
 }
 
+/// Returns the libraries of `owner`, or none if the token may not change them.
+///
+/// # Errors
+///
+/// Fails if the cluster is unavailable.
+pub fn read(client: &Client, owner: LibraryOwner) -> Result<Catalog> {
+    let mut load = Vec::new();
+    encode(&LoadStep::ReadLibraries(owner), &mut load);
+    match client.load(None, &load, None) {
+        Err(error) if error.code() == ErrorCode::Forbidden => Ok(Catalog::default()),
+        reply => decode(&reply?.into()),
+    }
+}
+
 /// Names the clients that can call the libraries of `owner`.
 pub(super) fn describe_callers(owner: LibraryOwner) -> String {
     match owner {
@@ -40,7 +54,7 @@ pub(super) fn describe_callers(owner: LibraryOwner) -> String {
 /// # Errors
 ///
 /// Fails if the cluster is unavailable.
-pub(super) fn apply(
+pub fn apply(
     client: &Client,
     owner: LibraryOwner,
     edit: Edit,

@@ -5,10 +5,11 @@
 //!   disappears if this process is killed.
 //!
 //! To keep existing keys, the load that creates a key requires it to be absent. That alone is correct, but a single
-//! existing key fails a whole load, so the keys are first *probed*, and those that exist are left out.
+//! existing key fails a whole load, so after the first such key the others are *probed*, and left out if they exist.
 //!
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
+use super::groups::Attempt;
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
@@ -164,6 +165,8 @@ pub struct Loader<'a> {
     pub max_item_bytes: usize,
     /// The encoded step that claims a lock, or nothing.
     claim: Vec<u8>,
+    /// The restore that the loads belong to, if the cluster awaits one.
+    pub attempt: Option<Attempt>,
     /// The buffered keys, by group.
     buffered: BTreeMap<Option<u32>, SmallKeys>,
     /// The number of keys that have been written.
@@ -196,6 +199,7 @@ impl<'a> Loader<'a> {
             client,
             max_item_bytes,
             claim,
+            attempt: None,
             buffered: BTreeMap::new(),
             written: 0,
             if_absent: false,
@@ -364,7 +368,7 @@ impl<'a> Loader<'a> {
     /// Avoids creating a staging key for a value whose key exists and is to be kept.
     fn probe_large(&self, value: &mut Incoming) -> Result<()> {
         if self.if_absent && value.staging.is_none() && value.omission.is_none() {
-            value.omission = match self.probe(&[&value.info.key]) {
+            value.omission = match probe(self.client, &[&value.info.key]) {
                 Ok(exists) => (exists == [true]).then_some(Omission::ConditionFailed),
                 Err(error) => omission(Err(error))?,
             };
@@ -407,9 +411,9 @@ impl<'a> Loader<'a> {
     }
 
     fn remove_existing(&mut self, keys: &mut Vec<SmallKey>) -> Result<()> {
-        if self.if_absent && !keys.is_empty() {
+        if self.if_absent && self.existing > 0 && !keys.is_empty() {
             let stored: Vec<&[u8]> = keys.iter().map(|small| &small.key[..]).collect();
-            let mut exists = self.probe(&stored)?.into_iter();
+            let mut exists = probe(self.client, &stored)?.into_iter();
             let before = keys.len();
             keys.retain(|_| exists.next() != Some(true));
             self.existing += (before - keys.len()) as u64;
@@ -437,15 +441,12 @@ impl<'a> Loader<'a> {
         }
     }
 
-    /// Returns whether each of `keys` exists. They must belong to one group.
-    fn probe(&self, keys: &[&[u8]]) -> Result<Vec<bool>> {
-        let mut load = Vec::new();
-        keys.iter().for_each(|key| encode(&LoadStep::Probe(key.to_vec().into()), &mut load));
-        parse_reply(&self.client.load(keys.first().copied(), &load, None)?)
-    }
-
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
-        let load = if self.claim.is_empty() { load } else { &[&self.claim, load].concat() };
+        let mut first = self.claim.clone();
+        if let Some(attempt) = self.attempt {
+            encode(&attempt.step(), &mut first);
+        }
+        let load = if first.is_empty() { load } else { &[&first, load].concat() };
         self.client.load(Some(key), load, None).map(drop)
     }
 
@@ -464,6 +465,13 @@ impl<'a> Loader<'a> {
             Omission::Rejected(reason) => self.rejections.push(Rejection { key, reason }),
         }
     }
+}
+
+/// Returns whether each of `keys` exists. They must belong to one group.
+pub(super) fn probe(client: &Client, keys: &[&[u8]]) -> Result<Vec<bool>> {
+    let mut load = Vec::new();
+    keys.iter().for_each(|key| encode(&LoadStep::Probe(key.to_vec().into()), &mut load));
+    parse_reply(&client.load(keys.first().copied(), &load, None)?)
 }
 
 /// Returns the stored form of a key from Redis, or why it cannot be stored.

@@ -12,13 +12,17 @@
 //! | `import` | a [`redis`] server or its files | the [`loader`] |
 
 pub mod archive;
+pub mod archive_file;
 pub mod backup;
 pub mod conditional;
 pub mod destination;
+pub mod groups;
 mod gzip;
 pub mod libraries;
+mod liveness;
 pub mod loader;
 pub mod lock;
+pub mod overlap;
 pub mod rdb;
 pub mod redis;
 pub mod repository;

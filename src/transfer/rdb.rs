@@ -2,7 +2,9 @@
 
 use super::backup::Format;
 use super::libraries;
+use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
+use super::overlap::OverlapFinder;
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::client::Client;
@@ -60,6 +62,8 @@ pub struct Selection<'a> {
     pub locked: Option<Databases>,
     /// Identifies an import whose later commands may flush the libraries that it has loaded.
     pub import: Option<u32>,
+    /// Whether the operator has not agreed to replace libraries.
+    pub keeps_libraries: bool,
 }
 
 impl Selection<'_> {
@@ -69,7 +73,7 @@ impl Selection<'_> {
         libraries::apply(client, self.library_owner(client)?, edit, self.import)
     }
 
-    fn library_owner(&self, client: &Client) -> Result<LibraryOwner> {
+    pub(super) fn library_owner(&self, client: &Client) -> Result<LibraryOwner> {
         libraries::owner_for(client, self.into.or(self.database))
     }
 
@@ -77,7 +81,7 @@ impl Selection<'_> {
     /// for keys. One of a single database must not change the code of other applications.
     fn replaces_libraries(&self, owner: LibraryOwner) -> bool {
         let is_chosen = self.into.map(LibraryOwner::Database) == Some(owner);
-        self.import.is_none() && (self.database.is_none() || is_chosen)
+        !self.keeps_libraries && self.import.is_none() && (self.database.is_none() || is_chosen)
     }
 
     /// Returns the database that the keys of `database` are stored in, if they are imported.
@@ -108,6 +112,8 @@ pub struct Imported {
     /// The numbers of keys that were skipped because they had expired, and because they were not selected.
     pub expired: u64,
     pub unselected: u64,
+    /// The number of keys that were skipped because a client created them during the import.
+    pub existing: u64,
     /// The number of problems that were reported.
     pub problems: u64,
     /// The databases that the selected keys belong in, with the approximate bytes for each.
@@ -128,8 +134,8 @@ impl Imported {
     }
 }
 
-/// Reads a file, and writes its keys if there is a `loader`. Calls `report` with a sentence for everything that cannot be
-/// imported, and `proceed` before each key.
+/// Reads a file, and passes its keys to the `loader` or the `finder`, if any. Calls `report` with a sentence for everything
+/// that cannot be imported, and `proceed` before each key.
 ///
 /// # Errors
 ///
@@ -138,6 +144,7 @@ pub fn import(
     input: impl Read,
     selection: Selection<'_>,
     mut loader: Option<&mut Loader<'_>>,
+    mut finder: Option<&mut OverlapFinder<'_>>,
     report: fn(&str),
     proceed: &dyn Fn() -> Result<()>,
 ) -> Result<Imported> {
@@ -158,6 +165,11 @@ pub fn import(
                 problems.push("cannot import a library of functions: it is too long".to_owned())
             }
             Some(Record::Library(Some(source))) => {
+                if let Some(finder) = &mut finder {
+                    let owner = selection.library_owner(finder.client)?;
+                    let replace = selection.replaces_libraries(owner);
+                    finder.add_edit(owner, &Edit::Load { source: source.clone().into(), replace }, None)?;
+                }
                 problems.extend(copy_library(source, &selection, loader.as_deref(), report)?);
             }
             // Redis 8 comes with modules that write this even if they are not used.
@@ -175,27 +187,36 @@ pub fn import(
                 let matches =
                     header.name.as_deref().is_none_or(|name| matches_pattern(selection.pattern, name));
                 let target = if matches { selection.target(header.database) } else { None };
-                let is_expired =
-                    !selection.with_expired && header.expires_at_ms.is_some_and(|at| at <= wall_clock_ms());
-                imported.unselected += u64::from(target.is_none());
-                imported.expired += u64::from(target.is_some() && is_expired);
-                let mut size = None;
-                if !is_expired && let Some(database) = target {
+                let now_ms = if selection.with_expired { 0 } else { wall_clock_ms() };
+                let mut liveness = Liveness::new(header.expires_at_ms, now_ms);
+                let mut size = 0;
+                if !liveness.is_expired()
+                    && let Some(database) = target
+                {
                     header.database = database;
-                    size = copy_value(
+                    let copied = copy_value(
                         &mut file,
                         &header,
                         &selection,
+                        &mut liveness,
                         &mut spool,
                         loader.as_deref_mut(),
                         &mut problems,
                     )?;
-                    imported.keys += u64::from(size.is_some());
+                    if let Some((key, bytes)) = copied {
+                        imported.keys += 1;
+                        size = (key.len() + bytes) as u64;
+                        if let Some(finder) = &mut finder {
+                            finder.add_key(key)?;
+                        }
+                    }
                 } else {
                     file.read_value::<Error>(&header, &mut spool, &mut |_| Ok(()))?;
                 }
+                imported.unselected += u64::from(target.is_none());
+                imported.expired += u64::from(target.is_some() && liveness.is_expired());
                 if let Some(Ok(database)) = target.map(|database| selection.check_target(database)) {
-                    *imported.sizes.entry(database).or_default() += size.unwrap_or(0);
+                    *imported.sizes.entry(database).or_default() += size;
                 }
             }
             None => {
@@ -210,6 +231,8 @@ pub fn import(
         }
         imported.problems += problems.iter().map(|problem| report(problem)).count() as u64;
     }
+    imported.existing = loader.map_or(0, |loader| loader.existing);
+    imported.keys -= imported.existing;
     Ok(imported)
 }
 
@@ -241,16 +264,17 @@ fn describe(database: u64, name: &[u8]) -> String {
     format!("\"{}\" in database {database}", text::excerpt(name))
 }
 
-/// Passes the value that follows `header` to the loader. Returns the bytes of the key and the value, or `None` if they
-/// cannot be stored.
+/// Passes the value that follows `header` to the loader. Returns the stored key and the bytes of the value, or `None` if it
+/// has expired or cannot be stored.
 fn copy_value(
     file: &mut FileReader<impl Read>,
     header: &KeyHeader,
     selection: &Selection<'_>,
+    liveness: &mut Liveness,
     spool: &mut SpooledTempFile,
     mut loader: Option<&mut Loader<'_>>,
     problems: &mut Vec<String>,
-) -> Result<Option<u64>> {
+) -> Result<Option<(Vec<u8>, usize)>> {
     let subject = || describe(header.database, header.name.as_deref().unwrap_or(b"..."));
     let mut key = match &header.name {
         Some(name) => selection.check_target(header.database).and_then(|database| redis_key(database, name)),
@@ -287,12 +311,16 @@ fn copy_value(
                 None
             }
         };
+        let fragment = fragment.and_then(|fragment| liveness.filter(fragment));
         size += fragment.as_ref().map_or(0, Fragment::content_bytes);
         match (&mut loader, &mut value, fragment) {
             (Some(loader), Some(value), Some(fragment)) => loader.write(value, fragment),
             _ => Ok(()),
         }
     });
+    if read.is_ok() && key.is_ok() && liveness.is_expired() {
+        return Ok(None);
+    }
     match loader.zip(value) {
         Some((loader, value)) if read.is_ok() && key.is_ok() => loader.finish(value, header.expires_at_ms)?,
         Some((loader, value)) => loader.abandon(value),
@@ -303,7 +331,7 @@ fn copy_value(
         Ok(_) => problems.extend(omitted.iter().map(|what| format!("cannot import {what} of {}", subject()))),
         Err(reason) => problems.push(format!("cannot import {}: {reason}", subject())),
     }
-    Ok(key.ok().map(|key| (key.len() + size) as u64))
+    Ok(key.ok().map(|key| (key, size)))
 }
 
 /// The format of an exported file.

@@ -1,25 +1,54 @@
-//! Verifies an archive, or writes its keys to a cluster while reading it.
+//! Passes the keys of a backup from its [`Source`] to a [`Sink`], which counts them, looks for them in a cluster, or writes them.
 
-use super::archive::{self, ArchiveEntry, ArchiveIndex, ArchiveReader, EntryReader, Origin, read_error};
+use super::archive::ArchiveIndex;
+use super::destination::Contents;
 use super::libraries;
+use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection};
-use crate::api::slots::{split_database, stored_key};
-use crate::api::{CollectionPage, KeyType};
-use crate::client::Client;
+use super::overlap::{Overlap, OverlapFinder};
+use crate::api::SlotSet;
+use crate::api::slots::{slot, slots_in, split_database, stored_key};
 use crate::clock::wall_clock_ms;
 use crate::encoding::text;
 use crate::error::{Error, Result};
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::libraries::LibraryOwner;
 use crate::kv::types::function::{Edit, RestorePolicy};
-use crate::store::record::CHUNK_SIZE;
-use std::io::{self, BufReader, Read};
+use indicatif::ProgressBar;
+use std::collections::BTreeMap;
 
-/// Which keys of an archive are restored, and how.
+/// An archive, or a moment of a repository. The methods fail if it is damaged or cannot be read.
+pub trait Source {
+    /// Says what this is a backup of, for the audit log.
+    fn describe(&self) -> String;
+    /// Returns what is known without reading all keys.
+    fn outline(&mut self) -> Result<Outline>;
+    /// Passes everything to `sink`, and lets it be read again.
+    fn preview(&mut self, sink: &mut Sink<'_>) -> Result<()>;
+    /// Finds damage before the first write, if the source can do so cheaply. A preview makes this unnecessary.
+    fn check(&mut self) -> Result<()>;
+    /// Passes everything to `sink` for the last time.
+    fn read(&mut self, sink: &mut Sink<'_>) -> Result<()>;
+}
+
+/// See [`Source::outline`].
+#[derive(Debug, Clone, Copy)]
+pub struct Outline {
+    /// The highest version in the backup.
+    pub version: u64,
+    /// An estimate of the logical size.
+    pub bytes: u64,
+}
+
+/// Which keys of a backup are restored, and how.
 #[derive(Debug)]
 pub struct RestoreOptions<'a> {
-    /// Selects the keys whose names in the archive start with this.
+    /// Selects the keys whose names in the backup start with this.
     pub prefix: &'a [u8],
+    /// Whether `prefix` must be the whole name.
+    pub is_exact: bool,
+    /// Selects the keys of one group of the backup, which had these slots.
+    pub group: Option<(u32, SlotSet)>,
     /// Selects one database, or all of them.
     pub database: Option<u8>,
     /// The database that `database` is restored as.
@@ -32,16 +61,42 @@ pub struct RestoreOptions<'a> {
 
 impl RestoreOptions<'_> {
     pub fn is_selective(&self) -> bool {
-        !self.prefix.is_empty() || self.database.is_some()
+        !self.prefix.is_empty() || self.database.is_some() || self.group.is_some()
+    }
+
+    /// Returns whether every key is restored, under its own name.
+    pub fn is_complete(&self) -> bool {
+        !self.is_selective() && self.into.is_empty()
+    }
+
+    /// Returns the slots of the backup that may have selected keys.
+    pub fn slots(&self) -> SlotSet {
+        let slots = slots_in(self.database);
+        match &self.group {
+            Some((_, owned)) => slots.intersection(owned),
+            None => slots,
+        }
     }
 
     pub(super) fn selects(&self, key: &[u8]) -> bool {
         let (database, name) = split_database(key);
-        self.database.is_none_or(|only| only == database) && name.starts_with(self.prefix)
+        let has_name = if self.is_exact { name == self.prefix } else { name.starts_with(self.prefix) };
+        has_name
+            && self.database.is_none_or(|only| only == database)
+            && self.group.as_ref().is_none_or(|(_, slots)| slots.contains(slot(key)))
+    }
+
+    /// The libraries of the cluster serve every database, so the restore of one database leaves them alone.
+    fn selects_libraries(&self, owner: LibraryOwner) -> bool {
+        let has_database = self.database.is_none() || self.database == owner.database();
+        has_database
+            && self.slots().contains(owner.home_slot())
+            && self.prefix.is_empty()
+            && self.into.is_empty()
     }
 
     /// Gives a key the name under which it is restored.
-    pub(super) fn rename(&self, info: KeyInfo) -> KeyInfo {
+    fn rename(&self, info: KeyInfo) -> KeyInfo {
         let (database, name) = split_database(&info.key);
         KeyInfo {
             key: stored_key(self.into_database.unwrap_or(database), &[self.into, name].concat()),
@@ -49,41 +104,15 @@ impl RestoreOptions<'_> {
         }
     }
 
-    /// Restores a `dump` of the libraries of `owner` if they are selected, and counts that in `restored`. Those of the cluster
-    /// serve every database, so only a complete restore changes them.
-    pub(super) fn restore_libraries(
-        &self,
-        client: Option<&Client>,
-        owner: LibraryOwner,
-        dump: Vec<u8>,
-        restored: &mut RestoredLibraries,
-        report: impl Fn(&Rejection),
-    ) -> Result<()> {
-        let has_database = self.database.is_none() || self.database == owner.database();
-        if !has_database || !self.prefix.is_empty() || !self.into.is_empty() {
-            restored.omits_shared |= owner == LibraryOwner::Cluster;
-            return Ok(());
-        }
-        restored.selected += 1;
-        let Some(client) = client else { return Ok(()) };
-        let owner = self.into_database.map_or(owner, LibraryOwner::Database);
-        let policy = if self.if_absent { RestorePolicy::IfAbsent } else { RestorePolicy::Replace };
-        if let Some(reason) =
-            libraries::apply(client, owner, Edit::Restore { payload: dump.into(), policy }, None)?
-        {
-            restored.rejected += 1;
-            report(&Rejection { key: format!("the libraries of {owner}").into(), reason });
-        }
-        Ok(())
-    }
-
     /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
-    pub(super) fn purpose(&self, source: &str) -> String {
+    pub fn purpose(&self, source: &str) -> String {
         let mut purpose = format!("restore from a {source}");
         purpose.extend(self.if_absent.then_some(" --if-absent"));
         purpose.extend(self.database.map(|database| format!(" --db {database}")));
         purpose.extend(self.into_database.map(|database| format!(" --into-db {database}")));
-        for (option, prefix) in [("prefix", self.prefix), ("into", self.into)] {
+        purpose.extend(self.group.as_ref().map(|(group, _)| format!(" --group {group}")));
+        let selector = if self.is_exact { "key" } else { "prefix" };
+        for (option, prefix) in [(selector, self.prefix), ("into", self.into)] {
             if !prefix.is_empty() {
                 purpose += &format!(" --{option} {}", text::escape(prefix));
             }
@@ -92,8 +121,8 @@ impl RestoreOptions<'_> {
     }
 }
 
-/// The result of a restore that read the whole archive.
-#[derive(Debug, Clone, Copy, Default)]
+/// The result of a restore that read the whole backup.
+#[derive(Debug, Clone, Default)]
 pub struct Restored {
     pub index: ArchiveIndex,
     /// The number of selected keys. The other counts are parts of it.
@@ -106,6 +135,8 @@ pub struct Restored {
     /// The number of keys that the cluster rejected.
     pub rejected: u64,
     pub libraries: RestoredLibraries,
+    /// The logical bytes of the selected keys that have not expired, by the database that they go into.
+    pub sizes: BTreeMap<u8, u64>,
 }
 
 /// The numbers of owners whose libraries of functions were selected, and were rejected by the cluster.
@@ -117,139 +148,187 @@ pub struct RestoredLibraries {
     pub omits_shared: bool,
 }
 
-/// Checks every checksum of an archive, and counts the keys that are selected and expired.
-///
-/// # Errors
-///
-/// As for [`archive::read_entries`].
-pub fn verify(archive: ArchiveReader<'_>, options: &RestoreOptions<'_>) -> Result<Restored> {
-    let mut restored = Restored::default();
-    let count = |owner, dump| options.restore_libraries(None, owner, dump, &mut restored.libraries, |_| {});
-    let index = archive::read_entries(archive, count, |entry, value| {
-        if entry.completes_key() && options.selects(&entry.key) {
-            restored.selected += 1;
-            restored.expired += u64::from(has_expired(entry.expires_at_ms));
-        }
-        read_fragments(entry, value, |_, _| Ok(()))
-    })?;
-    Ok(Restored { index, ..restored })
+/// What a [`Sink`] does with the selected keys and libraries, apart from counting them.
+pub enum Action<'a> {
+    Count,
+    Find(OverlapFinder<'a>),
+    Write(Writer<'a>),
 }
 
-/// Writes the selected keys of an archive. Calls `report` for each key that the cluster rejects.
-///
-/// # Errors
-///
-/// Fails if the archive is corrupt or the cluster accepts no writes. The hint says how far the restore got.
-pub fn restore(
-    client: &Client,
-    archive: ArchiveReader<'_>,
-    options: &RestoreOptions<'_>,
-    report: impl Fn(&Rejection),
-) -> Result<Restored> {
-    let source =
-        archive.origin.as_ref().map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string);
-    let mut loader = Loader::new(client, &options.purpose(&source))?;
-    loader.if_absent = options.if_absent;
-    let mut incoming = None;
-    let mut restored = Restored::default();
-    let mut sent = 0;
-    let mut last = Vec::new();
-    let mut report_rejections = |loader: &mut Loader<'_>| {
-        restored.rejected += loader.rejections.drain(..).inspect(&report).count() as u64;
-    };
-    let load =
-        |owner, dump| options.restore_libraries(Some(client), owner, dump, &mut restored.libraries, &report);
-    let read = archive::read_entries(archive, load, |entry, value| {
-        if !options.selects(&entry.key) {
-            return skip(entry, value);
+/// How a [`Sink`] writes.
+pub struct Writer<'a> {
+    pub loader: Loader<'a>,
+    pub library_policy: RestorePolicy,
+    /// Is called with the contents of an archive, or of each group in a repository, before they are written.
+    pub arrange: &'a dyn Fn(&Contents) -> Result<()>,
+    /// Is called for each key that the cluster rejects.
+    pub reject: fn(&Rejection),
+}
+
+/// The value whose fragments a [`Sink`] is receiving.
+struct Value {
+    /// The key that it gets.
+    key: Vec<u8>,
+    expires_at_ms: Option<u64>,
+    liveness: Liveness,
+    bytes: u64,
+    incoming: Incoming,
+}
+
+/// Receives the keys and the libraries of a backup.
+pub struct Sink<'a> {
+    pub(super) options: &'a RestoreOptions<'a>,
+    pub(super) restored: Restored,
+    action: Action<'a>,
+    value: Option<Value>,
+    /// The number of keys that were passed to the loader, and the last of them.
+    sent: u64,
+    last: Vec<u8>,
+    /// The progress bar of the source, which is hidden while a line is printed.
+    pub(super) bar: ProgressBar,
+}
+
+impl<'a> Sink<'a> {
+    pub fn new(options: &'a RestoreOptions<'a>, action: Action<'a>) -> Sink<'a> {
+        let bar = ProgressBar::hidden();
+        Sink { options, restored: Restored::default(), action, value: None, sent: 0, last: Vec::new(), bar }
+    }
+
+    /// Returns the label of a progress bar.
+    pub(super) fn verb(&self) -> &'static str {
+        match self.action {
+            Action::Count => "reading",
+            Action::Find(_) => "checking",
+            Action::Write(_) => "restoring",
         }
-        restored.selected += u64::from(entry.completes_key());
-        if has_expired(entry.expires_at_ms) {
-            restored.expired += u64::from(entry.completes_key());
-            incoming.take().into_iter().for_each(|value| loader.abandon(value));
-            return skip(entry, value);
+    }
+
+    /// Announces the contents of an archive, or of one group.
+    pub(super) fn begin_part(&self, contents: &Contents) -> Result<()> {
+        match &self.action {
+            Action::Count | Action::Find(_) => Ok(()),
+            Action::Write(writer) => (writer.arrange)(contents),
         }
-        read_fragments(entry, value, |key_type, fragment| {
-            // If the clock steps back, the later parts of a key that had expired must not replace it.
-            if incoming.is_none() && entry.part.is_none_or(|part| part.number == 1) {
-                incoming = Some(Incoming::new(options.rename(key_info(entry, key_type))));
+    }
+
+    /// Takes a `FUNCTION DUMP` of the libraries of `owner`.
+    pub(super) fn add_libraries(&mut self, owner: LibraryOwner, dump: Vec<u8>) -> Result<()> {
+        let counts = &mut self.restored.libraries;
+        if !self.options.selects_libraries(owner) {
+            counts.omits_shared |= owner == LibraryOwner::Cluster;
+            return Ok(());
+        }
+        counts.selected += 1;
+        let owner = self.options.into_database.map_or(owner, LibraryOwner::Database);
+        let edit = |policy| Edit::Restore { payload: dump.into(), policy };
+        match &mut self.action {
+            Action::Count => {}
+            Action::Find(finder) => finder.add_edit(owner, &edit(RestorePolicy::Replace), None)?,
+            Action::Write(Writer { loader, library_policy, reject, .. }) => {
+                if let Some(attempt) = loader.attempt {
+                    attempt.check(loader.client)?;
+                }
+                if let Some(reason) = libraries::apply(loader.client, owner, edit(*library_policy), None)? {
+                    counts.rejected += 1;
+                    let rejection = Rejection { key: format!("the libraries of {owner}").into(), reason };
+                    self.bar.suspend(|| reject(&rejection));
+                }
             }
-            incoming.as_mut().map_or(Ok(()), |value| loader.write(value, fragment))
-        })?;
-        if entry.completes_key()
-            && let Some(value) = incoming.take()
-        {
-            loader.finish(value, entry.expires_at_ms)?;
-            report_rejections(&mut loader);
-            sent += 1;
-            last = entry.key.clone();
         }
         Ok(())
-    });
-    // After an outage, each further write would only wait for its own timeout.
-    let flushed = if read.as_ref().is_err_and(Error::is_transient) {
+    }
+
+    /// Takes the next fragment of a selected key. Its expiry time is in Unix milliseconds.
+    pub(super) fn add_fragment(
+        &mut self,
+        info: KeyInfo,
+        expires_at_ms: Option<u64>,
+        fragment: Fragment,
+    ) -> Result<()> {
+        let value = self.value.get_or_insert_with(|| {
+            let info = self.options.rename(info);
+            Value {
+                key: info.key.clone(),
+                expires_at_ms,
+                liveness: Liveness::new(expires_at_ms, wall_clock_ms()),
+                bytes: info.key.len() as u64,
+                incoming: Incoming::new(info),
+            }
+        });
+        let Some(fragment) = value.liveness.filter(fragment) else { return Ok(()) };
+        value.bytes += fragment.content_bytes() as u64;
+        match &mut self.action {
+            Action::Count | Action::Find(_) => Ok(()),
+            Action::Write(writer) => writer.loader.write(&mut value.incoming, fragment),
+        }
+    }
+
+    /// Completes the key, whose fragments have been verified.
+    pub(super) fn end_key(&mut self) -> Result<()> {
+        let Some(value) = self.value.take() else { return Ok(()) };
+        self.restored.selected += 1;
+        if value.liveness.is_expired() {
+            self.restored.expired += 1;
+            return Ok(());
+        }
+        *self.restored.sizes.entry(split_database(&value.key).0).or_default() += value.bytes;
+        match &mut self.action {
+            Action::Count => {}
+            Action::Find(finder) => finder.add_key(value.key)?,
+            Action::Write(writer) => {
+                writer.loader.finish(value.incoming, value.expires_at_ms)?;
+                self.restored.rejected += writer.report_rejections(&self.bar);
+                self.sent += 1;
+                self.last = value.key;
+            }
+        }
         Ok(())
-    } else {
-        incoming.into_iter().for_each(|value| loader.abandon(value));
-        loader.flush()
-    };
-    report_rejections(&mut loader);
-    let index = read.and_then(|index| flushed.map(|()| index)).map_err(|error| {
-        let detail = match loader.written {
+    }
+
+    /// Takes the result of the source, and returns the counts and what [`Action::Find`] has found.
+    ///
+    /// # Errors
+    ///
+    /// That of the source or of the cluster. If the sink writes, the hint says how far it got.
+    pub fn finish(self, read: Result<()>) -> Result<(Restored, Overlap)> {
+        let Sink { mut restored, action, value, sent, last, bar, .. } = self;
+        bar.finish_and_clear();
+        let mut writer = match action {
+            Action::Count => return read.map(|()| (restored, Overlap::default())),
+            Action::Find(finder) => return Ok((restored, read.and_then(|()| finder.finish())?)),
+            Action::Write(writer) => writer,
+        };
+        let mut result = read;
+        // After an outage, each further write would only wait for its own timeout.
+        if !result.as_ref().is_err_and(Error::is_transient) {
+            if let Some(value) = value {
+                writer.loader.abandon(value.incoming);
+            }
+            let flushed = writer.loader.flush();
+            result = result.and(flushed);
+        }
+        restored.rejected += writer.report_rejections(&bar);
+        restored.written = writer.loader.written;
+        restored.existing = writer.loader.existing;
+        let Err(error) = result else { return Ok((restored, Overlap::default())) };
+        let detail = match restored.written {
             done if done < sent => format!("at least {done} of the first {sent} keys were restored"),
             0 => "no keys were restored".to_owned(),
             1 => format!("1 key was restored: {}", text::escape(&last)),
             _ => format!("{sent} keys were restored, up to {}", text::escape(&last)),
         };
         let hint = error.hint_text().map(|hint| format!("{detail}; {hint}")).unwrap_or(detail);
-        error.hint(hint)
-    })?;
-    Ok(Restored { index, written: loader.written, existing: loader.existing, ..restored })
-}
-
-pub(super) fn has_expired(expires_at_ms: Option<u64>) -> bool {
-    expires_at_ms.is_some_and(|at| at <= wall_clock_ms())
-}
-
-/// Verifies an entry without parsing its value.
-fn skip(entry: &ArchiveEntry, value: &mut EntryReader<'_>) -> Result<()> {
-    io::copy(value, &mut io::sink()).map_err(read_error)?;
-    value.verify(entry)
-}
-
-fn key_info(entry: &ArchiveEntry, key_type: KeyType) -> KeyInfo {
-    KeyInfo {
-        key: entry.key.clone(),
-        key_type,
-        content_type: entry.content_type.clone(),
-        is_block_string: entry.is_block_string,
+        Err(error.hint(hint))
     }
 }
 
-/// Passes the value of an entry to `visit` in at least one fragment, and verifies it. The fragments of a string come before
-/// its verification.
-fn read_fragments(
-    entry: &ArchiveEntry,
-    value: &mut EntryReader<'_>,
-    mut visit: impl FnMut(KeyType, Fragment) -> Result<()>,
-) -> Result<()> {
-    if entry.part.is_some() {
-        let page = match serde_json::from_reader::<_, CollectionPage>(BufReader::new(&mut *value)) {
-            Err(error) if error.is_io() => return Err(read_error(error.into())),
-            page => page.ok(),
-        };
-        skip(entry, value)?;
-        let page = page.filter(|page| page.key_type != KeyType::String).ok_or_else(|| {
-            archive::corrupt_archive(&format!("part of {} is malformed", text::escape(&entry.key)))
-        })?;
-        return visit(page.key_type, Fragment::items(page.items));
-    }
-    loop {
-        let mut bytes = Vec::with_capacity(entry.size.min(CHUNK_SIZE as u64) as usize);
-        let count = value.take(CHUNK_SIZE as u64).read_to_end(&mut bytes).map_err(read_error)?;
-        visit(KeyType::String, Fragment::Bytes(bytes.into()))?;
-        if count < CHUNK_SIZE {
-            return value.verify(entry);
+impl Writer<'_> {
+    /// Reports the keys that have been rejected since the last call, and returns their number.
+    fn report_rejections(&mut self, bar: &ProgressBar) -> u64 {
+        let rejections = std::mem::take(&mut self.loader.rejections);
+        for rejection in &rejections {
+            bar.suspend(|| (self.reject)(rejection));
         }
+        rejections.len() as u64
     }
 }

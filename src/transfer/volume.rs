@@ -1,8 +1,9 @@
-//! Finds out whether a backup is written to a volume on which a worker keeps its data.
+//! Keeps backups and temporary files from filling a volume on which a worker may keep its data.
 
 use crate::client::Client;
 use crate::system::volume_id;
-use std::fs::Metadata;
+use std::fs::{File, Metadata};
+use std::io::{self, Read as _, Seek as _};
 
 /// Returns the largest `--reserve`, in bytes, of the workers on the volume of `file`. It is 0 if there are none. Returns
 /// `None` if no master can tell.
@@ -18,4 +19,15 @@ pub(super) fn reserve_of_workers(client: &Client, file: &Metadata) -> Option<u64
 /// Returns the free bytes on a volume.
 pub(super) fn free_bytes(volume: &rustix::fs::StatVfs) -> u64 {
     volume.f_bavail.saturating_mul(volume.f_frsize)
+}
+
+/// Returns a temporary file with the rest of `pipe`, positioned at its start. It takes at most half of the free space.
+pub(super) fn copy_to_temporary_file(pipe: &File) -> io::Result<File> {
+    let mut copy = tempfile::tempfile()?;
+    let room = free_bytes(&rustix::fs::fstatvfs(&copy)?) / 2;
+    if io::copy(&mut pipe.take(room), &mut copy)? == room {
+        return Err(io::Error::other("it would take more than half of the free space"));
+    }
+    copy.rewind()?;
+    Ok(copy)
 }

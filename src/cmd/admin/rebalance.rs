@@ -136,7 +136,7 @@ impl DrainArgs {
 }
 
 /// Returns the index of the group that `text` identifies by index or name.
-pub(super) fn find_group(client: &Client, text: &str) -> Result<u32> {
+pub fn find_group(client: &Client, text: &str) -> Result<u32> {
     if let Ok(index) = text.parse() {
         return Ok(index);
     }

@@ -90,7 +90,18 @@ pub fn eprint_line(text: impl fmt::Display) {
 ///
 /// [`ErrorCode::Usage`] if there is no terminal, and [`ErrorCode::Conflict`] if the user declines.
 pub fn confirm(command: &str, question: &str) -> Result<()> {
-    let input = io::stdin();
+    prompt(io::stdin(), command, question)
+}
+
+/// Like [`confirm`], for a command whose standard input carries data. The answer comes from the controlling terminal.
+pub fn confirm_on_terminal(command: &str, question: &str) -> Result<()> {
+    match std::fs::File::open("/dev/tty") {
+        Ok(terminal) => prompt(terminal, command, question),
+        Err(_) => confirm(command, question),
+    }
+}
+
+fn prompt(input: impl io::Read + IsTerminal, command: &str, question: &str) -> Result<()> {
     let mut output = io::stderr();
     if !input.is_terminal() || !output.is_terminal() {
         let detail = format!("{command} requires confirmation, but there is no terminal");
@@ -99,7 +110,7 @@ pub fn confirm(command: &str, question: &str) -> Result<()> {
     let _ = write!(output, "{question} [y/N] ");
     let mut answer = String::new();
     // A read error leaves the answer empty, which is treated as "no".
-    let _ = input.lock().read_line(&mut answer);
+    let _ = io::BufReader::new(input).read_line(&mut answer);
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
         _ => Err(Error::new(ErrorCode::Conflict, "cancelled").hint("enter y or pass --yes to confirm")),

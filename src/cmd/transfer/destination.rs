@@ -1,4 +1,7 @@
-//! Prepares a cluster for the keys of a restore or an import.
+//! Looks at a cluster, and prepares it for the keys of a restore or an import.
+//!
+//! Both first collect their *concerns*: sentences that say what would be lost or endangered. If there are any, the operator is
+//! asked once, before anything is changed.
 
 use crate::access::Databases;
 use crate::api::{DatabaseChange, DatabaseStatus, Layout};
@@ -6,8 +9,55 @@ use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::cmd::admin::database::wait_until_settled;
 use crate::cmd::terminal::output;
+use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
-use crate::transfer::destination::{Contents, check_limit, find_mismatch};
+use crate::kv::libraries::LibraryOwner;
+use crate::transfer::destination::{check_limit, find_mismatch};
+use crate::transfer::libraries;
+use crate::transfer::overlap::{Consent, Overlap};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Fewer bytes are not worth asking the masters for the free space.
+const NEGLIGIBLE_BYTES: u64 = 1 << 20;
+
+// Whoever runs a restore or an import. A doc comment would become the help of the command.
+#[derive(Debug, clap::Args)]
+pub struct Operator {
+    /// Do not ask before replacing data, filling a disk, or writing to a database with another name, other tokens or eviction
+    #[arg(short, long)]
+    pub yes: bool,
+    /// The warnings that have been printed.
+    #[arg(skip)]
+    warned: RefCell<BTreeSet<String>>,
+}
+
+impl Operator {
+    /// Prints those of the `warnings` that are new.
+    pub fn warn(&self, warnings: &[String]) {
+        for warning in warnings {
+            if self.warned.borrow_mut().insert(warning.clone()) {
+                output::eprint_line(format!("warning: {warning}"));
+            }
+        }
+    }
+
+    /// Prints the `concerns` about `command`, and fails unless there are none or the operator accepts them.
+    pub fn ask(&self, command: &str, concerns: &[String], advice: &str, reads_stdin: bool) -> Result<()> {
+        self.warn(concerns);
+        if self.yes || concerns.is_empty() {
+            return Ok(());
+        }
+        output::eprint_line(advice);
+        let confirm = if reads_stdin { output::confirm_on_terminal } else { output::confirm };
+        confirm(command, "Continue?")
+    }
+
+    /// Returns what may be replaced, once the operator has accepted `overlap`.
+    pub fn consent(&self, overlap: &Overlap) -> Consent {
+        Consent { keys: self.yes || overlap.has_keys(), libraries: self.yes || overlap.has_libraries() }
+    }
+}
 
 /// A cluster that is about to receive keys.
 pub struct Destination<'a> {
@@ -15,8 +65,8 @@ pub struct Destination<'a> {
     /// Its databases before the first key.
     databases: Vec<DatabaseStatus>,
     /// Its settings. Only an administrator sees the tokens.
-    settings: SavedDatabases,
-    is_admin: bool,
+    pub settings: SavedDatabases,
+    pub is_admin: bool,
 }
 
 impl<'a> Destination<'a> {
@@ -44,7 +94,7 @@ impl<'a> Destination<'a> {
 
     /// Gives a new cluster the `saved` settings, lists the tokens that this enables, and waits for the moves.
     pub fn restore_settings(&mut self, saved: &SavedDatabases) -> Result<()> {
-        if saved.settings.is_empty() {
+        if saved.settings.is_empty() && saved.cluster.is_none() {
             return Ok(());
         }
         self.settings = self.client.restore_databases(saved)?;
@@ -69,53 +119,92 @@ impl<'a> Destination<'a> {
         Ok(())
     }
 
-    /// Warns of the limits that `contents` may exceed, and asks before they reach another application, unless that
-    /// `is_intended`. `source` has the settings that they had. Both use the numbers of this cluster.
-    pub fn check(&self, contents: &Contents, source: &SavedDatabases, is_intended: bool) -> Result<()> {
-        let mut has_mismatch = false;
-        for (&number, &bytes) in &contents.sizes {
+    /// Returns how messages refer to a database.
+    pub fn label(&self, number: u8) -> String {
+        self.settings.of(number).name.unwrap_or_else(|| number.to_string())
+    }
+
+    /// Returns false if `database`, or the whole cluster, is known to have no keys and no libraries.
+    pub fn may_have_data(&self, database: Option<u8>) -> Result<bool> {
+        let mut listed =
+            self.databases.iter().filter(|status| database.is_none_or(|only| only == status.number));
+        // Another token may be able to write keys that it cannot count.
+        if !self.is_admin || listed.any(|status| status.keys != Some(0)) {
+            return Ok(true);
+        }
+        Ok(!self.owners_of_libraries(database)?.is_empty())
+    }
+
+    /// Returns the owners that have libraries, out of `database` or of the whole cluster.
+    pub fn owners_of_libraries(&self, database: Option<u8>) -> Result<Vec<LibraryOwner>> {
+        let candidates: Vec<Option<u8>> = match database {
+            Some(_) => vec![database],
+            None => self.databases.iter().map(|status| Some(status.number)).chain([None]).collect(),
+        };
+        let mut owners = Vec::new();
+        for owner in candidates.into_iter().map(LibraryOwner::from) {
+            if !libraries::read(self.client, owner)?.libraries.is_empty() {
+                owners.push(owner);
+            }
+        }
+        Ok(owners)
+    }
+
+    /// Returns a concern for each of the `databases` in which keys would reach another application. `source` has the settings
+    /// that they had. It is `None` if the operator has chosen the database, so that only eviction is a concern.
+    pub fn find_mismatches(
+        &self,
+        databases: impl Iterator<Item = u8>,
+        source: Option<&SavedDatabases>,
+    ) -> Vec<String> {
+        let mut concerns = Vec::new();
+        for number in databases {
+            if let Some(source) = source {
+                concerns.extend(find_mismatch(number, source, &self.settings));
+            } else if self.settings.of(number).policy.evict {
+                let label = self.label(number);
+                concerns.push(format!("database {label} evicts, so any of these keys may be deleted"));
+            }
+        }
+        concerns
+    }
+
+    /// Warns of the limits that these bytes may exceed, and fails if one of their databases is being dropped.
+    pub fn check_sizes(&self, sizes: &BTreeMap<u8, u64>, operator: &Operator) -> Result<()> {
+        for (&number, &bytes) in sizes {
             if self.settings.of(number).policy.dropping {
                 return Err(Error::new(ErrorCode::Conflict, format!("database {number} is being dropped"))
                     .hint(format!("`catstore database drop {number}` waits for that")));
             }
-            let mismatch = find_mismatch(number, source, &self.settings);
-            has_mismatch |= mismatch.is_some();
             let excess = check_limit(number, bytes.saturating_add(self.bytes_of(number)), &self.settings);
-            for warning in mismatch.iter().chain(&excess) {
-                output::eprint_line(format!("warning: {warning}"));
-            }
-            if let Some(name) = source.of(number).name
-                && self.settings.of(number).name.is_none()
-                && mismatch.is_none()
-            {
-                output::eprint_line(format!(
-                    "there is no database {name} here, so its keys go into database {number}; name that with \
-                     `catstore database set {number} --name {name}`"
-                ));
-            }
-        }
-        if !has_mismatch || is_intended {
-            return Ok(());
-        }
-        output::confirm("writing to these databases", "Write them there?")
-            .map_err(|error| error.hint("choose a database with --db and --into-db, or pass --yes"))
-    }
-
-    /// Like [`Destination::check`], if the operator has chosen the database with `--into-db`.
-    /// Only eviction is still worth a question.
-    pub fn check_chosen(&self, contents: &Contents, is_intended: bool) -> Result<()> {
-        self.check(contents, &self.settings, true)?;
-        for &number in contents.sizes.keys() {
-            let settings = self.settings.of(number);
-            if settings.policy.evict && !is_intended {
-                let label = settings.name.unwrap_or_else(|| number.to_string());
-                output::eprint_line(format!(
-                    "warning: database {label} evicts, so any of these keys may be deleted"
-                ));
-                output::confirm("writing to this database", "Write them there?")?;
-            }
+            operator.warn(excess.as_slice());
         }
         Ok(())
+    }
+
+    /// Returns a concern if the groups of the `databases` are known to have no room for `bytes`.
+    pub fn check_room(&self, databases: impl Iterator<Item = u8>, bytes: u64) -> Option<String> {
+        if bytes < NEGLIGIBLE_BYTES {
+            return None;
+        }
+        let view = self.client.cached_view();
+        let groups: BTreeSet<u32> = databases.flat_map(|number| view.slots.owners_of(number)).collect();
+        let status = self.client.master_statuses(&view.masters).into_iter().flatten().next()?;
+        let mut room = 0u64;
+        for group in groups {
+            let reports = status.workers.iter().filter_map(|worker| worker.live_report());
+            let members = reports.filter(|report| report.group == group);
+            let rooms =
+                members.filter_map(|report| Some(report.free_bytes?.saturating_sub(report.reserve_bytes)));
+            room = room.saturating_add(rooms.min()?);
+        }
+        (bytes > room).then(|| {
+            format!(
+                "the keys take {}, but the disks are full after {}, and then reject all new data",
+                format_bytes(bytes),
+                format_bytes(room)
+            )
+        })
     }
 
     fn bytes_of(&self, number: u8) -> u64 {

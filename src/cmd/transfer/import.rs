@@ -1,6 +1,6 @@
 //! `catstore import`: copies the keys of Redis or Valkey, from its files or while it runs.
 
-use super::destination::Destination;
+use super::destination::{Destination, Operator};
 use crate::access::Databases;
 use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
@@ -11,6 +11,7 @@ use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::destination::Contents;
 use crate::transfer::lock;
+use crate::transfer::overlap::{Consent, Overlap};
 use crate::transfer::rdb::{Imported, Selection};
 use crate::transfer::redis::applier::Progress;
 use crate::transfer::redis::cut_over::{self, add_state_of_source, cut_over};
@@ -69,9 +70,8 @@ pub struct Args {
     /// With --cut-over, do not compare a sample of keys
     #[arg(long, requires = "cut_over")]
     no_compare: bool,
-    /// Do not ask before writing to a database that has a name, tokens or eviction
-    #[arg(short, long)]
-    yes: bool,
+    #[command(flatten)]
+    operator: Operator,
     /// CA certificates to trust for a rediss:// URL
     #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
     source_ca: PathBuf,
@@ -221,7 +221,7 @@ impl Args {
 
     /// Prints what was imported, and fails if anything was not.
     fn print(&self, outcome: &Outcome, started: Instant) -> Result<()> {
-        let Imported { keys, expired, unselected, .. } = outcome.snapshot;
+        let Imported { keys, expired, unselected, existing, .. } = outcome.snapshot;
         if let Some(name) = self.database_name()
             && keys + expired + outcome.writes + outcome.snapshot.problems == 0
         {
@@ -235,6 +235,7 @@ impl Args {
         );
         line += &format!(" in {:.1}s", started.elapsed().as_secs_f64());
         line.extend((expired > 0).then(|| format!("; skipped {expired} expired")));
+        line.extend((existing > 0).then(|| format!("; kept {existing} that clients created meanwhile")));
         line.extend((unselected > 0).then(|| format!("; {unselected} were not selected")));
         let printed = output::write(format!("{line}\n").as_bytes());
         outcome.snapshot.check_complete().and(printed)
@@ -264,11 +265,32 @@ impl Args {
 }
 
 impl Prepare for Args {
-    fn admit(&self, client: &Client, contents: &Contents) -> Result<()> {
+    fn must_look(&self, client: &Client, database: Option<u8>) -> Result<bool> {
+        Ok(!self.operator.yes && Destination::inspect(client)?.may_have_data(database)?)
+    }
+
+    fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent> {
         let destination = Destination::inspect(client)?;
-        match self.into_db {
-            Some(_) => destination.check_chosen(contents, self.yes)?,
-            None => destination.check(contents, &SavedDatabases::default(), self.yes)?,
+        destination.check_sizes(&contents.sizes, &self.operator)?;
+        let unnamed = SavedDatabases::default();
+        let source = self.into_db.is_none().then_some(&unnamed);
+        let mut concerns = destination.find_mismatches(contents.sizes.keys().copied(), source);
+        concerns
+            .extend(destination.check_room(contents.sizes.keys().copied(), contents.sizes.values().sum()));
+        concerns.extend(overlap.describe(|number| destination.label(number)));
+        let advice = "to import into an empty database instead, use --db N --into-db DATABASE";
+        self.operator.ask("the import", &concerns, advice, self.source.as_deref() == Some("-"))?;
+        Ok(self.operator.consent(overlap))
+    }
+
+    fn arrange(&self, client: &Client, contents: &Contents) -> Result<()> {
+        let destination = Destination::inspect(client)?;
+        // A live import has only now learned the sizes.
+        if self.follow {
+            destination.check_sizes(&contents.sizes, &self.operator)?;
+            let shortage =
+                destination.check_room(contents.sizes.keys().copied(), contents.sizes.values().sum());
+            self.operator.warn(shortage.as_slice());
         }
         if contents.is_whole { destination.make_whole() } else { Ok(()) }
     }

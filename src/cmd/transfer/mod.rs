@@ -6,4 +6,5 @@ pub mod history;
 pub mod import;
 mod periods;
 pub mod restore;
+mod restore_job;
 mod source;

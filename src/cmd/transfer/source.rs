@@ -1,4 +1,4 @@
-//! The repository that `history` and `undo` read, and their temporary directory.
+//! The repository that `restore`, `history` and `undo` read, and their temporary directory.
 
 use crate::client::Client;
 use crate::cmd::terminal::{output, progress, signals};

@@ -46,6 +46,8 @@ pub struct LogPage {
 pub struct EntrySummary {
     /// In Unix milliseconds. `None` for an empty entry, and for a part of a transaction other than the last.
     pub time: Option<u64>,
+    /// The version of the last write. Only an entry with a time has it.
+    pub version: Option<u64>,
     /// The ID of the migration that changes the group's slots, and the slots afterwards.
     pub handover: Option<(u64, SlotSet)>,
     /// Whether it changes keys, libraries or slots, as opposed to the bookkeeping of the group.
@@ -75,7 +77,9 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
                 summary.handover = handed_over.zip(Some(decode_slots(value)?.assigned_slots()));
             }
             EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
-                summary.time = Some(Counters::decode(value)?.wall_clock());
+                let counters = Counters::decode(value)?;
+                summary.time = Some(counters.wall_clock());
+                summary.version = Some(counters.version);
             }
             EntryItem::Transaction | EntryItem::Instruction(_) | EntryItem::Write { .. } => {}
         }

@@ -11,7 +11,9 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{TransactionLimits, parse_replicated};
 use crate::transfer::loader::Loader;
 use crate::transfer::lock;
+use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::{self, Imported, Selection};
+use crate::transfer::volume::copy_to_temporary_file;
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
@@ -38,16 +40,16 @@ impl Input {
         Ok(BufReader::with_capacity(1 << 20, input).take(self.length - start))
     }
 
-    /// Reads the snapshot that the file starts with, and writes its keys if there is a `loader`. Returns its length too.
-    /// Stops when `proceed` fails.
+    /// Reads the snapshot that the file starts with, as [`rdb::import`] does. Returns its length too.
     pub(super) fn read_snapshot(
         &self,
         import: &Import<'_>,
         loader: Option<&mut Loader<'_>>,
+        finder: Option<&mut OverlapFinder<'_>>,
         proceed: &dyn Fn() -> Result<()>,
     ) -> Result<(Imported, u64)> {
         let mut input = self.read(import, if loader.is_some() { "importing" } else { "checking" }, 0)?;
-        let imported = rdb::import(&mut input, import.selection, loader, import.report, proceed)?;
+        let imported = rdb::import(&mut input, import.selection, loader, finder, import.report, proceed)?;
         Ok((imported, self.length - input.limit()))
     }
 
@@ -83,7 +85,7 @@ impl Files {
         } else {
             File::open(path)
         };
-        let mut file = opened.map_err(unreadable)?;
+        let file = opened.map_err(unreadable)?;
         let metadata = file.metadata().map_err(unreadable)?;
         if metadata.is_dir() {
             return Ok(Files { inputs: open_directory(Path::new(path))?, is_directory: true });
@@ -94,8 +96,7 @@ impl Files {
         if metadata.is_file() {
             return Files::of_snapshot(file);
         }
-        let copied = tempfile::tempfile().and_then(|mut copy| io::copy(&mut file, &mut copy).map(|_| copy));
-        Files::of_snapshot(copied.map_err(|error| {
+        Files::of_snapshot(copy_to_temporary_file(&file).map_err(|error| {
             Error::new(ErrorCode::Io, "cannot copy the input to a temporary file")
                 .cause(error)
                 .hint("set TMPDIR to a directory with more free space")
@@ -108,35 +109,61 @@ impl Files {
     ///
     /// Fails if a file is damaged, or if commands follow a snapshot and anything cannot be imported. The problems of a
     /// snapshot alone are reported and counted.
-    pub fn import(&self, import: Import<'_>, client: Option<&Client>) -> Result<Outcome> {
+    pub fn import(&self, mut import: Import<'_>, client: Option<&Client>) -> Result<Outcome> {
         let unchanged = |error: Error| error.context("nothing was imported");
         let quiet = Import { report: |_| {}, ..import };
+        let mut in_snapshot = None;
+        if let Some(client) = client
+            && import.prepare.must_look(client, import.selection.into.or(import.selection.database))?
+        {
+            in_snapshot = Some(OverlapFinder::new(client));
+        }
         let (mut snapshot, start) = match &self.inputs[0] {
             first if first.has_commands_at(0) || first.length == 0 && self.is_directory => {
                 (Imported::default(), 0)
             }
             first => first
-                .read_snapshot(if client.is_some() { &quiet } else { &import }, None, &|| Ok(()))
+                .read_snapshot(
+                    if client.is_some() { &quiet } else { &import },
+                    None,
+                    in_snapshot.as_mut(),
+                    &|| Ok(()),
+                )
                 .map_err(unchanged)?,
         };
         if snapshot.is_aof_base && !self.is_directory {
             return Err(unchanged(part_of_directory()));
         }
+        let mut in_commands = client.map(OverlapFinder::new);
         let (writes, databases) = self
-            .check_commands(&import, start, Databases::of(snapshot.sizes.keys().copied()))
+            .check_commands(
+                &import,
+                start,
+                Databases::of(snapshot.sizes.keys().copied()),
+                in_commands.as_mut(),
+            )
             .map_err(unchanged)?;
-        match (client, databases) {
+        match (client.zip(in_commands), databases) {
             (None, _) => {}
-            (Some(client), Some(databases)) if writes > 0 => {
+            (Some((client, in_commands)), Some(databases)) if writes > 0 => {
                 for database in databases.iter() {
                     snapshot.sizes.entry(database).or_default();
                 }
+                import.admit_locked(in_commands, &import.contents(&snapshot)).map_err(unchanged)?;
                 snapshot = self.replay(import, client, start, databases, &snapshot)?;
             }
-            (Some(client), _) if start > 0 => {
+            (Some((client, _)), _) if start > 0 => {
+                let contents = import.contents(&snapshot);
+                let overlap = in_snapshot.map(OverlapFinder::finish).transpose().map_err(unchanged)?;
+                let consent = import
+                    .prepare
+                    .admit(client, &contents, &overlap.unwrap_or_default())
+                    .map_err(unchanged)?;
                 let mut loader = Loader::new(client, &import.purpose())?;
-                import.admit(client, &snapshot).map_err(unchanged)?;
-                let read = self.inputs[0].read_snapshot(&import, Some(&mut loader), &|| Ok(()));
+                loader.if_absent = !consent.keys;
+                import.selection.keeps_libraries = !consent.libraries;
+                import.prepare.arrange(client, &contents).map_err(unchanged)?;
+                let read = self.inputs[0].read_snapshot(&import, Some(&mut loader), None, &|| Ok(()));
                 snapshot = read.map_err(|error| error.context("the import is incomplete"))?.0;
             }
             (Some(_), _) => {}
@@ -150,6 +177,7 @@ impl Files {
         import: &Import<'_>,
         start: u64,
         databases: Option<Databases>,
+        mut finder: Option<&mut OverlapFinder<'_>>,
     ) -> Result<(u64, Option<Databases>)> {
         let mut databases: Vec<u8> = databases.iter().flat_map(|databases| databases.iter()).collect();
         let mut writes = 0;
@@ -164,7 +192,10 @@ impl Files {
                 Action::Begin => is_in_multi = true,
                 Action::End => is_in_multi = false,
                 Action::Flush(_) => writes += 1,
-                Action::Libraries(_) => {
+                Action::Libraries(edit) => {
+                    if let Some(finder) = &mut finder {
+                        import.preview_edit(finder, &edit)?;
+                    }
                     writes += 1;
                     has_libraries = true;
                 }
@@ -214,10 +245,10 @@ impl Files {
         }
         let mut applier = Applier::new(client, import, databases, earlier.as_ref())?;
         let mut replay = || {
-            import.admit(client, checked)?;
+            import.prepare.arrange(client, &import.contents(checked))?;
             let snapshot = applier.load("", 0, |loader| match start {
                 0 => Ok(Imported::default()),
-                _ => Ok(self.inputs[0].read_snapshot(&import, Some(loader), &|| Ok(()))?.0),
+                _ => Ok(self.inputs[0].read_snapshot(&import, Some(loader), None, &|| Ok(()))?.0),
             })?;
             self.for_each_command(&import, "replaying", start, applier.max_bytes, |command| {
                 applier.push(command, applier.position.offset + 1)

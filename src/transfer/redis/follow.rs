@@ -14,7 +14,9 @@ use crate::client::Client;
 use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::encoding::text::{format_bytes, pluralize};
 use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::destination::Contents;
 use crate::transfer::lock;
+use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::Selection;
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -50,6 +52,14 @@ pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: 
         },
         ..import
     };
+    // An import that continues another has been admitted already.
+    if !lock::describe(client, databases)?.held.iter().any(|lock| lock.overlaps(databases)) {
+        let contents =
+            Contents { sizes: databases.iter().map(|number| (number, 0)).collect(), is_whole: false };
+        import
+            .admit_locked(OverlapFinder::new(client), &contents)
+            .map_err(|error| error.context("nothing was imported"))?;
+    }
     // The last batch of an import that was killed may still be under way.
     let backoff = Backoff::up_to(POLL_INTERVAL).within(TAKEOVER_PATIENCE);
     let is_locked = |error: &Error| error.code() == ErrorCode::Locked;
@@ -167,7 +177,7 @@ impl Follower<'_> {
         let snapshot = Input::new(file)?;
         (self.import.report)(&format!("copying a snapshot of {}", format_bytes(snapshot.length)));
         // The earlier copy is kept until its replacement is known to be complete.
-        let mut checked = snapshot.read_snapshot(&self.import, None, &|| Ok(()))?.0;
+        let mut checked = snapshot.read_snapshot(&self.import, None, None, &|| Ok(()))?.0;
         checked.check_complete()?;
         let held = &self.applier.lock;
         if Progress::position_of(&held.lock).is_none() {
@@ -175,7 +185,7 @@ impl Follower<'_> {
             for database in held.lock.databases.iter() {
                 checked.sizes.entry(database).or_default();
             }
-            self.import.admit(held.client, &checked)?;
+            self.import.prepare.arrange(held.client, &self.import.contents(&checked))?;
         }
         let proceed = || {
             if spool.is_superseded() {
@@ -186,7 +196,7 @@ impl Follower<'_> {
         };
         let import = self.import;
         match self.applier.load(&replication_id, offset, |loader| {
-            Ok(snapshot.read_snapshot(&import, Some(loader), &proceed)?.0)
+            Ok(snapshot.read_snapshot(&import, Some(loader), None, &proceed)?.0)
         }) {
             Err(error) if error.code() == ErrorCode::Conflict && spool.is_superseded() => {}
             imported => {

@@ -19,16 +19,22 @@ mod spool;
 pub mod survey;
 
 use super::destination::Contents;
+use super::overlap::{Consent, Overlap, OverlapFinder};
 use super::rdb::{Imported, Selection};
 use crate::access::Databases;
 use crate::client::Client;
 use crate::error::Result;
+use crate::kv::types::function::Edit;
 use indicatif::ProgressBar;
 
 /// Makes a cluster ready for an import. That may take a question to the operator.
 pub trait Prepare {
+    /// Returns whether it is worth finding out what an import into `database`, or into all of them, would replace.
+    fn must_look(&self, client: &Client, database: Option<u8>) -> Result<bool>;
+    /// Is called once, before anything is changed. Fails unless the operator agrees to what `contents` would do.
+    fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent>;
     /// Is called before `contents` are written.
-    fn admit(&self, client: &Client, contents: &Contents) -> Result<()>;
+    fn arrange(&self, client: &Client, contents: &Contents) -> Result<()>;
     /// Calls `lock` while `databases` are in one group, as far as that can be arranged.
     fn gather(
         &self,
@@ -56,9 +62,22 @@ pub struct Import<'a> {
 }
 
 impl Import<'_> {
-    fn admit(&self, client: &Client, checked: &Imported) -> Result<()> {
+    fn contents(&self, checked: &Imported) -> Contents {
         let is_whole = !self.is_shard && !checked.is_shard && checked.sizes.contains_key(&0);
-        self.prepare.admit(client, &Contents { sizes: checked.sizes.clone(), is_whole })
+        Contents { sizes: checked.sizes.clone(), is_whole }
+    }
+
+    /// Notes an edit that an import under a lock would make.
+    fn preview_edit(&self, finder: &mut OverlapFinder<'_>, edit: &Edit) -> Result<()> {
+        finder.add_edit(self.selection.library_owner(finder.client)?, edit, Some(self.id()))
+    }
+
+    /// Admits an import under a lock. That refuses databases with keys, so only libraries can be lost: those that `finder` has
+    /// found, and those of an earlier import.
+    fn admit_locked(&self, mut finder: OverlapFinder<'_>, contents: &Contents) -> Result<()> {
+        let client = finder.client;
+        self.preview_edit(&mut finder, &Edit::Flush)?;
+        self.prepare.admit(client, contents, &finder.finish()?).map(drop)
     }
 
     /// Returns a number that is the same whenever the same data is imported from the same source.

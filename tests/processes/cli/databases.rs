@@ -219,7 +219,7 @@ fn backups_carry_the_settings_into_a_new_cluster_only() {
     let before = old.server.get("/cluster").json()["databases"].take();
     for source in &sources {
         assert!(run(&old, &format!("restore {source}"), 2).stderr.contains("would go into database blog"));
-        let output = run(&old, &format!("restore {source} --db shop --into-db small"), 0);
+        let output = run(&old, &format!("restore {source} --db shop --into-db small --yes"), 0);
         assert!(output.stderr.contains("above its limit") && output.text().contains("restored 1 key"));
     }
     run(&old, "get cart --db blog", 1);

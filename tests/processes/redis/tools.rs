@@ -148,7 +148,7 @@ fn the_slow_log_has_the_keys_of_request_bodies() {
     let mut session = catstore_harness::Session::new(cluster.server.port);
     session.request("POST", "/batch?db=1", &[], Some(batch)).assert_status(200);
     cluster.run(&["backup", "keys.tar"]).assert_exit(0);
-    cluster.run(&["restore", "keys.tar", "--db", "1"]).assert_exit(0);
+    cluster.run(&["restore", "keys.tar", "--db", "1", "--yes"]).assert_exit(0);
     let log = cluster.server.get("/slowlog").json();
     let has_key = |entry: &&serde_json::Value| entry["key"] == "session" && entry["db"] == 1;
     assert_eq!(log["requests"].as_array().unwrap().iter().filter(has_key).count(), 2, "{log}");

@@ -146,12 +146,13 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
         intact.windows(10).position(|bytes| bytes == b"value of b").expect("the archive contains the value");
     let mut corrupt = intact.clone();
     corrupt[offset + 9] ^= 1;
-    let stderr = env.run_with_input(&server, &["restore", "--into", "copy/"], &corrupt).assert_exit(5).stderr;
+    let stderr =
+        env.run_with_input(&server, &["restore", "--into", "copy/", "--yes"], &corrupt).assert_exit(5).stderr;
     assert!(stderr.contains("b does not match its checksum; 1 key was restored: a"), "{stderr}");
     assert_eq!((server.value("copy/a"), server.value("copy/b")), (Some(b"value of a".to_vec()), None));
     let stderr = env.run_with_input(&server, &["restore"], &intact[..offset + 512]).assert_exit(5).stderr;
     assert!(stderr.contains("the archive is corrupt: it is truncated"), "{stderr}");
-    env.run_with_input(&server, &["restore", "--into", "copy/"], &intact).assert_exit(0);
+    env.run_with_input(&server, &["restore", "--into", "copy/", "--yes"], &intact).assert_exit(0);
     assert_eq!(server.get(&kv("copy/c")).assert_status(200).text(), "value of c");
     // A key in another database, with a longer TTL than the HTTP API allows.
     let mut redis = Redis::connect(server.port).unwrap();
@@ -183,7 +184,7 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     let mut target = Redis::connect(worker.port).unwrap();
     // A second restore replaces the keys.
     target.pipeline(&["RPUSH list extra", "SADD large-set extra"]);
-    env.run_at(&worker, &["restore", &archive]).assert_exit(0);
+    env.run_at(&worker, &["restore", &archive, "--yes"]).assert_exit(0);
     assert_same_keys(&mut source, &mut target, &[&keys[..], &["many0", "many1499"]].concat());
     assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(keys.len() as i64 + 1500));
 
@@ -200,7 +201,8 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
 
     // If the archive is truncated within a collection, no part of that collection is restored.
     let list = cluster.run(&["backup", "--prefix", "large-list"]).assert_exit(0).stdout;
-    env.run_with_input(&worker, &["restore", "--into", "cut/"], &list[..list.len() * 3 / 4]).assert_exit(5);
+    env.run_with_input(&worker, &["restore", "--into", "cut/", "--yes"], &list[..list.len() * 3 / 4])
+        .assert_exit(5);
     assert!(keys_with_prefix("cut/", worker.port).is_empty());
 
     let mut tar = env.command("tar");

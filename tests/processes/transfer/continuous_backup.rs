@@ -373,7 +373,7 @@ fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
     assert_eq!(first.get("/kv/a").status, 503);
     let look = repository.restore(&["--db", "2", "--master", &first.address()]).assert_exit(0).text();
     assert!(look.contains("kept out") && first.get("/kv/a").status == 503, "{look}");
-    repository.restore(&["--master", &first.address()]).assert_exit(0);
+    repository.restore(&["--master", &first.address(), "--yes"]).assert_exit(0);
     wait_until("the cluster is open", || (second.get("/kv/a").status == 404).then_some(()));
     assert_same_keys(&mut source, &mut target, &keys);
 

@@ -7,4 +7,5 @@ mod live_import;
 mod malicious_archives;
 mod rdb_files;
 mod redis_import;
+mod restore_target;
 mod selective_restore;

@@ -39,7 +39,7 @@ fn every_type_survives_a_round_trip_through_two_groups() {
 
         let mut target = Redis::connect(cluster.server.port).unwrap();
         target.pipeline(&["FLUSHALL", "RPUSH string old"]);
-        let printed = cluster.run(&["import", saved.to_str().unwrap()]).assert_exit(0).text();
+        let printed = cluster.run(&["import", saved.to_str().unwrap(), "--yes"]).assert_exit(0).text();
         assert!(printed.starts_with(&format!("imported {} keys", keys.len() + 1)), "{printed}");
         assert_same_keys(&mut source, &mut target, &keys);
         assert_eq!(target.query("PFCOUNT visitors").unwrap(), Value::Integer(3));

@@ -45,7 +45,7 @@ fn imports_every_type_into_two_groups() {
     assert!(dry_run.starts_with(&format!("would import {total} keys")), "{dry_run}");
     assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(3));
 
-    let imported = cluster.run(&["import", &url(&address)]).assert_exit(0).text();
+    let imported = cluster.run(&["import", &url(&address), "--yes"]).assert_exit(0).text();
     assert!(imported.starts_with(&format!("imported {total} keys")), "{imported}");
     assert_same_keys(&mut source, &mut target, &[&keys[..], &["small0", "small2999"]].concat());
     assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(total as i64), "no staging key remains");
@@ -76,7 +76,7 @@ fn reports_keys_that_cannot_be_imported() {
     target.pipeline(&["SELECT 2", "SET bad-list old", "SET bad-set old"]);
 
     let mut import = cluster.env.command(binary());
-    import.args(["import", &format!("redis://{address}/2"), "--master", &cluster.server.address()]);
+    import.args(["import", &format!("redis://{address}/2"), "--yes", "--master", &cluster.server.address()]);
     import.env("REDISCLI_AUTH", PASSWORD);
     let output = run_command(import, b"").assert_exit(4);
     assert!(output.text().starts_with("imported 2 keys"), "{}", output.text());

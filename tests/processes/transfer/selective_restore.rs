@@ -60,7 +60,7 @@ fn deleted_sessions_return_and_no_other_key_changes() {
     assert!(redis.query(&format!("MGET {}", sessions.join(" "))).unwrap() == Value::Array(expected));
 
     // Without --if-absent, the selected keys are replaced.
-    run(&cluster, "restore keys.tgz --prefix session/0000", 0);
+    run(&cluster, "restore keys.tgz --prefix session/0000 --yes", 0);
     assert_eq!(run(&cluster, "get session/0000 --db 1", 0), "old");
     assert!(run(&cluster, "restore keys.tgz --db 0 --dry-run", 0).ends_with("; 1 selected\n"));
     run(&cluster, "restore keys.tgz --prefix sessions/", 1);

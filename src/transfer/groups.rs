@@ -1,0 +1,112 @@
+//! Raises the versions of groups, and empties them, for a restore.
+//!
+//! The versions also fence the restores into a cluster that awaits one. Each [`Attempt`] skips [`SKIPPED_VERSIONS`], and writes
+//! only while no more have been skipped. A restore that has hung therefore cannot write into the result of the next one.
+
+use super::loader::encode;
+use super::lock::persist;
+use crate::api::SlotSet;
+use crate::client::Client;
+use crate::encoding::codec;
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::load::LoadStep;
+use crate::kv::migration::SKIPPED_VERSIONS;
+use crate::kv::types::restore::{GroupSummary, MAX_RAISED_VERSION, RestoreCommand, check_fence};
+
+/// Describes the groups that own `slots`, and fails if one is unavailable.
+pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
+    let mut groups = Vec::new();
+    let mut missing = slots.clone();
+    while let Some(slot) = first_slot(&missing) {
+        let group: GroupSummary = codec::decode(&send(client, RestoreCommand::Describe { slot })?.into())
+            .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))?;
+        missing = missing.difference(&group.slots);
+        groups.push(group);
+    }
+    Ok(groups)
+}
+
+/// Returns the version of the last write in any of the groups that own `slots`.
+pub fn highest_version(client: &Client, slots: &SlotSet) -> Result<u64> {
+    Ok(describe(client, slots)?.iter().map(|group| group.version).max().unwrap_or(0))
+}
+
+/// Makes the owners of `slots` continue far above the `highest` version in a backup, because clients may also have seen the
+/// versions of writes that it lacks.
+pub fn continue_above(client: &Client, slots: &SlotSet, highest: u64) -> Result<()> {
+    raise(client, slots, plausible(highest) + SKIPPED_VERSIONS)
+}
+
+/// Keeps a forged archive from using up the versions.
+fn plausible(version: u64) -> u64 {
+    version.min(MAX_RAISED_VERSION / 2)
+}
+
+fn raise(client: &Client, slots: &SlotSet, version: u64) -> Result<()> {
+    settle(
+        client,
+        slots,
+        |group| group.version >= version,
+        |slot| RestoreCommand::RaiseVersion { slot, version },
+    )
+}
+
+/// A restore into a cluster that awaits one. Its methods fail with [`ErrorCode::Locked`] once another has begun.
+#[derive(Debug, Clone, Copy)]
+pub struct Attempt {
+    fence: u64,
+}
+
+impl Attempt {
+    /// Ends all earlier attempts, and continues above the `highest` version in the backup.
+    pub fn begin(client: &Client, highest: u64) -> Result<Attempt> {
+        let version = plausible(highest).max(highest_version(client, &SlotSet::all())?) + SKIPPED_VERSIONS;
+        raise(client, &SlotSet::all(), version)?;
+        Ok(Attempt { fence: version + SKIPPED_VERSIONS })
+    }
+
+    /// Deletes all keys. This waits for a migration that is under way.
+    pub fn clear(self, client: &Client) -> Result<()> {
+        let command = |slot| RestoreCommand::Clear { slot, fence: self.fence };
+        persist(|| settle(client, &SlotSet::all(), |group| group.keys == 0, command))
+    }
+
+    /// Fails if this is no longer the last attempt.
+    pub fn check(self, client: &Client) -> Result<()> {
+        check_fence(highest_version(client, &SlotSet::all())?, self.fence)
+    }
+
+    /// Returns the step that makes a load part of this attempt.
+    pub(super) fn step(self) -> LoadStep {
+        LoadStep::Restore(RestoreCommand::Fence(self.fence))
+    }
+}
+
+/// Sends `command` to the owners of `slots` until each `is_settled`. Slots may migrate meanwhile.
+fn settle(
+    client: &Client,
+    slots: &SlotSet,
+    is_settled: impl Fn(&GroupSummary) -> bool,
+    command: impl Fn(u16) -> RestoreCommand,
+) -> Result<()> {
+    loop {
+        let mut groups = describe(client, slots)?;
+        groups.retain(|group| !is_settled(group));
+        if groups.is_empty() {
+            return Ok(());
+        }
+        for slot in groups.iter().filter_map(|group| first_slot(&group.slots)) {
+            send(client, command(slot))?;
+        }
+    }
+}
+
+fn first_slot(slots: &SlotSet) -> Option<u16> {
+    slots.spans().first().map(|span| span.first)
+}
+
+fn send(client: &Client, command: RestoreCommand) -> Result<Vec<u8>> {
+    let mut load = Vec::new();
+    encode(&LoadStep::Restore(command), &mut load);
+    client.load(None, &load, None)
+}

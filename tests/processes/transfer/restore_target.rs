@@ -1,0 +1,145 @@
+//! `catstore restore` and `catstore import` look at their target, and a recovery ends with the state of one moment.
+
+use catstore_harness::background::Background;
+use catstore_harness::redis_client::Redis;
+use catstore_harness::{ChildGuard, Cluster, CmdOutput, binary, counter, slot_counts, wait_until};
+use rustix::process::Signal;
+use std::io::Write as _;
+use std::process::Stdio;
+
+fn run(cluster: &Cluster, line: &str, exit_code: i32) -> CmdOutput {
+    cluster.run(&line.split(' ').collect::<Vec<_>>()).assert_exit(exit_code)
+}
+
+fn ask(cluster: &Cluster, command: &str) -> String {
+    Redis::connect(cluster.server.port).unwrap().query(command).unwrap().text()
+}
+
+fn load_library(cluster: &Cluster, reply: &str) {
+    let source = format!("#!lua name=app\nredis.register_function('f', function() return '{reply}' end)");
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    assert_eq!(redis.call(&["FUNCTION", "LOAD", "REPLACE", &source]).text(), "app");
+}
+
+fn metric(cluster: &Cluster, name: &str) -> f64 {
+    counter(&cluster.server.get("/metrics").text(), name)
+}
+
+/// Saves the cluster in every format, and returns the commands that load it again.
+fn save(cluster: &Cluster, groups: usize) -> [&'static str; 3] {
+    run(cluster, "backup keys.tar", 0);
+    run(cluster, "export keys.rdb", 0);
+    let mut command = cluster.env.command(binary());
+    command.args(["backup", "--follow", "repository", "--master", &cluster.server.address()]);
+    let mut archiver = Background::start(command);
+    archiver.wait_for(&vec!["a chain starts"; groups]);
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0);
+    ["restore keys.tar", "restore repository", "import keys.rdb"]
+}
+
+/// Restores `archive` from a pipe, and calls `meanwhile` once the first keys are written. Returns the exit code.
+fn restore_around(cluster: &Cluster, archive: &[u8], meanwhile: impl FnOnce()) -> Option<i32> {
+    let mut command = cluster.env.command(binary());
+    command.args(["restore", "--master", &cluster.server.address()]);
+    let ChildGuard(restore) = &mut ChildGuard(command.stdin(Stdio::piped()).spawn().unwrap());
+    let mut input = restore.stdin.take().unwrap();
+    let (start, end) = archive.split_at(archive.len() - 8192);
+    input.write_all(start).unwrap();
+    wait_until("some keys are restored", || (metric(cluster, "catstore_keys") > 0.0).then_some(()));
+    meanwhile();
+    input.write_all(end).unwrap();
+    drop(input);
+    wait_until("the restore has ended", || restore.try_wait().unwrap()).code()
+}
+
+#[test]
+fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
+    let cluster = Cluster::start();
+    let _second = cluster.add_group();
+    wait_until("the slots are balanced", || {
+        (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
+    });
+    run(&cluster, "database set 0 --spread --yes", 0);
+    // `a` and `b` are in different groups.
+    ask(&cluster, "MSET a old b old");
+    load_library(&cluster, "old");
+    let lines = save(&cluster, 2);
+    for line in lines {
+        for (changed, deleted) in [("a", "b"), ("b", "a")] {
+            ask(&cluster, &format!("SET {changed} new"));
+            ask(&cluster, &format!("DEL {deleted}"));
+            let stderr = run(&cluster, line, 2).stderr;
+            assert!(stderr.contains(&format!("1 existing key in database 0: \"{changed}\"")), "{stderr}");
+            assert_eq!(ask(&cluster, &format!("MGET {changed} {deleted}")), "new ");
+        }
+        ask(&cluster, "DEL b");
+        load_library(&cluster, "new");
+        assert!(run(&cluster, line, 2).stderr.contains("the library app"));
+        assert_eq!([ask(&cluster, "FCALL f 0"), ask(&cluster, "DBSIZE")], ["new", "0"]);
+        ask(&cluster, "SET a new");
+        run(&cluster, &format!("{line} --yes"), 0);
+        assert_eq!([ask(&cluster, "FCALL f 0"), ask(&cluster, "MGET a b")], ["old", "old old"]);
+    }
+    let archive = std::fs::read(cluster.env.path("cwd/keys.tar")).unwrap();
+    cluster.env.run_with_input(&cluster.server, &["restore"], &archive).assert_exit(2);
+
+    for (line, name) in lines.iter().zip(["first", "second"]) {
+        ask(&cluster, "DEL a b");
+        for group in [0, 1] {
+            assert!(run(&cluster, &format!("{line} --group {group}"), 0).text().contains("restored 1 key"));
+        }
+        run(&cluster, &format!("{line} --db 0 --key a --into-db {name}"), 0);
+        assert_eq!(run(&cluster, &format!("list --db {name}"), 0).text(), "a\n");
+    }
+}
+
+#[test]
+fn hash_whose_fields_have_all_expired_replaces_nothing() {
+    let cluster = Cluster::start();
+    ask(&cluster, "HSETEX sessions EX 3 FIELDS 1 old 1");
+    let lines = save(&cluster, 1);
+    wait_until("the field has expired", || (ask(&cluster, "EXISTS sessions") == "0").then_some(()));
+    ask(&cluster, "HSET sessions new 1");
+    for line in lines {
+        run(&cluster, &format!("{line} --yes"), 0);
+        assert_eq!(ask(&cluster, "HKEYS sessions"), "new", "{line}");
+    }
+}
+
+#[test]
+fn recovered_cluster_has_one_moment_new_versions_and_its_pin() {
+    let lost = Cluster::start();
+    ask(&lost, "SET good 1");
+    ask(&lost, "CONFIG SET notify-keyspace-events Ex");
+    let earlier = run(&lost, "backup", 0).stdout;
+    run(&lost, "database create later", 0);
+    load_library(&lost, "later");
+    ask(&lost, &(0..1500).fold("MSET".to_owned(), |text, number| format!("{text} bad{number} 1")));
+    let later = run(&lost, "backup", 0).stdout;
+    let id = lost.server.get("/cluster").json()["cluster"].as_str().unwrap().to_owned();
+
+    let mut new = Cluster::start_with(&["--await-restore", "--cluster-id", &id]);
+    let code = restore_around(&new, &later, || {
+        new.env.run_with_input(&new.server, &["restore"], &earlier).assert_exit(2);
+        new.env.run_with_input(&new.server, &["restore", "--if-absent"], &earlier).assert_exit(4);
+        new.env.run_with_input(&new.server, &["restore", "--yes"], &earlier).assert_exit(0);
+    });
+    assert_ne!(code, Some(0), "the first restore has been displaced");
+    new.server.kill_and_restart();
+    assert_eq!([ask(&new, "KEYS *"), ask(&new, "FUNCTION LIST")], ["good", ""]);
+    assert!(!run(&new, "database list", 0).text().contains("later"));
+    assert_eq!(
+        ask(&new, "CONFIG GET notify-keyspace-events"),
+        ask(&lost, "CONFIG GET notify-keyspace-events")
+    );
+    assert_ne!(new.server.get("/cluster").json()["cluster"], id);
+
+    // Nobody was asked about a key that appears during a restore into an empty cluster.
+    let open = Cluster::start();
+    assert_eq!(restore_around(&open, &later, || drop(ask(&open, "SET good newer"))), Some(0));
+    assert_eq!([ask(&open, "GET good"), ask(&open, "DBSIZE")], ["newer", "1501"]);
+    for cluster in [&new, &open] {
+        assert!(metric(cluster, "catstore_data_version") > 2f64.powi(40));
+    }
+}
