@@ -31,7 +31,7 @@ use keys::{get, list, put, stat, usage, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
 use terminal::output;
-use transfer::{backup, history, import, restore};
+use transfer::{backup, history, import, restore, undo};
 
 const LONG_ABOUT: &str = "\
 catstore is a distributed key-value store in a single binary. It speaks HTTP
@@ -137,6 +137,11 @@ pub enum CliCommand {
     History(history::Args),
     /// Restore keys from a backup, or as they were at any moment
     Restore(restore::Args),
+    /// Revert the writes of a period, and keep later ones
+    ///
+    /// Compares each selected key before the period, after it and now, shows what it would do, and asks. Applications can
+    /// keep writing. A key or an element that has changed again is a conflict, and is left alone. The exit code is then 1.
+    Undo(undo::Args),
     /// Copy the keys of Redis or Valkey, from a running server or from its files
     ///
     /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without downtime, run
@@ -219,6 +224,7 @@ impl Cli {
             CliCommand::History(args) => args.run(),
             CliCommand::Backup(args) => args.run(),
             CliCommand::Restore(args) => args.run(),
+            CliCommand::Undo(args) => args.run(),
             CliCommand::Import(args) => args.run(),
             CliCommand::Export(args) => args.run(),
             CliCommand::Bench(args) => args.run(),
@@ -260,6 +266,7 @@ impl Cli {
             CliCommand::Slowlog(args) => args.json,
             CliCommand::Promote(args) => args.json,
             CliCommand::Verify(args) => args.json,
+            CliCommand::Undo(args) => args.json,
             CliCommand::Bench(args) => args.json,
             CliCommand::Database(command) => command.common().json,
             _ => false,

@@ -27,4 +27,5 @@ pub mod rdb;
 pub mod redis;
 pub mod repository;
 pub mod restore;
+pub mod undo;
 mod volume;

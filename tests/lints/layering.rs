@@ -109,8 +109,15 @@ const UNSAFE_MODULES: &[&str] = &["main", "store", "system", "kv/script/compiler
 const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
 /// Modules that must be deterministic. Their callers provide time, I/O and randomness.
-const DETERMINISTIC: &[&str] =
-    &["cluster", "kv", "node/storage/topology", "replica/machine", "replica/raft", "router/dispatcher"];
+const DETERMINISTIC: &[&str] = &[
+    "cluster",
+    "kv",
+    "node/storage/topology",
+    "replica/machine",
+    "replica/raft",
+    "router/dispatcher",
+    "transfer/undo/decision",
+];
 
 /// Exceptions to [`DETERMINISTIC`]: tools that read from a running replica, and the code that enforces script time
 /// limits, which reads the clock only if it is configured to.

@@ -26,6 +26,13 @@ pub fn bytes_bar(name: &str, length: u64) -> ProgressBar {
     bar
 }
 
+/// Like [`bytes_bar`], for a number of keys that the caller sets. It keeps moving while a large key is worked on.
+pub fn keys_bar(name: &'static str) -> ProgressBar {
+    let bar = styled_bar("{prefix}: [{bar:30}] {pos} of {len} keys, {elapsed}").with_prefix(name);
+    bar.enable_steady_tick(POLL_INTERVAL);
+    bar
+}
+
 fn styled_bar(template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).expect("the template is valid");
     ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear)

@@ -8,3 +8,4 @@ mod periods;
 pub mod restore;
 mod restore_job;
 mod source;
+pub mod undo;

@@ -1,0 +1,373 @@
+//! Compares a plan with the cluster, one batch of keys at a time, and makes the conditional writes.
+
+use super::decision::{Decision, Now, State, decide, decide_deadline};
+use super::plan::{BATCH_KEYS, ElementChange, Filter, KeyChange, Plan};
+use super::report::{Effect, KeyReport, Report};
+use crate::api::{Item, KeyType};
+use crate::client::Client;
+use crate::clock::wall_clock_ms;
+use crate::encoding::text::{excerpt, format_bytes, format_time, pluralize};
+use crate::error::Result;
+use crate::kv::types::items::Element;
+use crate::kv::types::undo::{Guard, KeyState};
+use crate::transfer::conditional::{Action, Write, WriteOutcome, Writer, read_elements, read_keys};
+use crate::transfer::repository::changes::{Later, Window};
+use crate::transfer::repository::window::{Reader, Selection};
+use indicatif::ProgressBar;
+
+/// These bound the memory of a batch, and the time between its reads and its writes.
+const BATCH_BYTES: u64 = 4 << 20;
+const BATCH_ELEMENTS: usize = 2000;
+/// How often a key is compared before it is given up, if it changes each time before it can be written.
+const MAX_ATTEMPTS: usize = 8;
+
+/// An undo whose window has been replayed.
+pub struct Undo<'a> {
+    client: &'a Client,
+    plan: Plan,
+    later: Later<'a>,
+}
+
+impl<'a> Undo<'a> {
+    /// Finds the selected changes. Nothing is written to the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository does not cover `window` for this cluster, or if the temporary directory is full.
+    pub fn prepare(
+        client: &'a Client,
+        reader: Reader<'a>,
+        selection: &Selection,
+        window: Window,
+        filter: Filter,
+    ) -> Result<Undo<'a>> {
+        let (plan, later) = Plan::build(reader, selection, window, filter)?;
+        Ok(Undo { client, plan, later })
+    }
+
+    /// Returns an ID for the transactions of this undo.
+    pub fn new_id(&self) -> Result<u64> {
+        self.later.new_run()
+    }
+
+    /// Reverts the changes. Without a `writer`, it only reports what it would do. `bar` counts keys.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the cluster is unavailable, full, or locked by an import. Some keys may have been written by then.
+    pub fn run(&mut self, writer: Option<Writer<'_>>, bar: ProgressBar) -> Result<Report> {
+        bar.set_length(self.plan.keys);
+        let mut pass = Pass {
+            client: self.client,
+            plan: &self.plan,
+            writer,
+            tasks: Vec::new(),
+            elements: Vec::new(),
+            element_bytes: 0,
+            writes: Vec::new(),
+            report: Report::default(),
+        };
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        for change in self.plan.changes() {
+            let change = change?;
+            if batch.len() == BATCH_KEYS || bytes + change.value_bytes() > BATCH_BYTES {
+                pass.settle(std::mem::take(&mut batch), &mut self.later)?;
+                bar.set_position(pass.report.selected);
+                bytes = 0;
+            }
+            bytes += change.value_bytes();
+            batch.push(change);
+        }
+        pass.settle(batch, &mut self.later)?;
+        Ok(pass.report)
+    }
+}
+
+/// The progress with one key of the batch.
+#[derive(Default)]
+struct Task {
+    report: KeyReport,
+    /// Whether the condition of a write has failed in this attempt.
+    is_outdated: bool,
+}
+
+/// What to report about a write.
+struct Note {
+    task: usize,
+    effect: Effect,
+    element: Option<String>,
+    detail: String,
+    bytes: u64,
+}
+
+/// An element that has yet to be read.
+struct PendingElement {
+    task: usize,
+    key: Vec<u8>,
+    key_type: KeyType,
+    change: ElementChange,
+}
+
+struct Pass<'p, 'w> {
+    client: &'p Client,
+    plan: &'p Plan,
+    writer: Option<Writer<'w>>,
+    tasks: Vec<Task>,
+    elements: Vec<PendingElement>,
+    element_bytes: u64,
+    /// The writes that have been decided, in order.
+    writes: Vec<(Write<'p>, Note)>,
+    report: Report,
+}
+
+impl Pass<'_, '_> {
+    /// Finishes the keys of `batch`.
+    fn settle(&mut self, batch: Vec<KeyChange>, later: &mut Later<'_>) -> Result<()> {
+        self.tasks.resize_with(batch.len(), Task::default);
+        let mut open: Vec<usize> = (0..batch.len()).collect();
+        for _ in 0..MAX_ATTEMPTS {
+            if open.is_empty() {
+                break;
+            }
+            self.attempt(&batch, &open, later)?;
+            open.retain(|task| self.tasks[*task].is_outdated);
+        }
+        for (change, mut task) in batch.iter().zip(self.tasks.drain(..)) {
+            if task.is_outdated {
+                task.report.add_conflict(None, "keeps changing");
+            }
+            self.report.add(&change.key, task.report);
+        }
+        Ok(())
+    }
+
+    fn attempt(&mut self, batch: &[KeyChange], open: &[usize], later: &mut Later<'_>) -> Result<()> {
+        let keys: Vec<&[u8]> = open.iter().map(|task| &batch[*task].key[..]).collect();
+        let states = read_keys(self.client, &keys)?;
+        let time = wall_clock_ms();
+        // The log is read after the keys, so that it has every deletion that they show.
+        if states.iter().any(Option::is_none) {
+            later.catch_up()?;
+        }
+
+        // Whole keys and deadlines come first, because the elements of a collection can take long.
+        let mut collections = Vec::new();
+        for (&task, now) in open.iter().zip(states) {
+            // The conflicts of an earlier attempt are found again.
+            let Task { report, is_outdated } = &mut self.tasks[task];
+            report.conflict = None;
+            report.conflicts = 0;
+            *is_outdated = false;
+
+            let change = &batch[task];
+            if let Some(now) = now
+                && let Some(deadline) = self.decide_collection(change, now, time)
+            {
+                self.queue_key(task, change, Some(now), Guard::Deadline(now.expires_at_ms), deadline);
+                collections.push((task, now.key_type));
+            } else {
+                let decision = self.decide_key(change, now, later, time)?;
+                self.queue_key(task, change, now, now.as_ref().map_or(Guard::Absent, Guard::of), decision);
+            }
+        }
+        self.write()?;
+        for (task, key_type) in collections {
+            self.queue_elements(task, &batch[task], key_type)?;
+        }
+        self.revert_elements()
+    }
+
+    /// Returns the decision about the deadline of a key, if its elements are to be decided one by one.
+    fn decide_collection(&self, change: &KeyChange, now: KeyState, time: u64) -> Option<Decision> {
+        let before = change.before.as_ref()?.state;
+        let after = change.after.as_ref()?.state;
+        if !change.has_elements() || now.key_type != after.key_type {
+            return None;
+        }
+        if !self.plan.has_whole_keys() {
+            return Some(Decision::Keep);
+        }
+        let decision = decide_deadline(before.expires_at_ms, after.expires_at_ms, now.expires_at_ms, time);
+        // A key that would have expired is deleted only if all of it is as the window left it.
+        (decision != Decision::Delete).then_some(decision)
+    }
+
+    fn decide_key(
+        &self,
+        change: &KeyChange,
+        now: Option<KeyState>,
+        later: &Later<'_>,
+        time: u64,
+    ) -> Result<Decision> {
+        let before = self.plan.state_at(change.before.as_ref(), time)?;
+        let after = self.plan.state_at(change.after.as_ref(), time)?;
+        let now = match now {
+            Some(state) => Now::Present(state.into()),
+            None if later.touches(&change.key)? => Now::Removed,
+            None => Now::Absent,
+        };
+        Ok(decide(before, after, now, time))
+    }
+
+    fn queue_key(
+        &mut self,
+        task: usize,
+        change: &KeyChange,
+        now: Option<KeyState>,
+        guard: Guard,
+        decision: Decision,
+    ) {
+        let report = &mut self.tasks[task].report;
+        let mut note = Note { task, effect: Effect::Revert, element: None, detail: String::new(), bytes: 0 };
+        let action = match decision {
+            Decision::Keep => return,
+            Decision::Conflict => {
+                return report.add_conflict(None, reason(change.after.is_some(), now.is_some()));
+            }
+            Decision::Put(expires_at_ms) => {
+                let Some((info, fragments)) = self.plan.earlier_value(change) else {
+                    return report.add_conflict(None, "expired since, and --field creates no key");
+                };
+                if now.is_none() {
+                    note.effect = Effect::Restore;
+                }
+                note.detail =
+                    change.before.as_ref().map(|before| describe_key(before.state)).unwrap_or_default();
+                note.bytes = change.key.len() as u64 + change.value_bytes();
+                Action::Put { info, fragments, expires_at_ms }
+            }
+            Decision::Expire(deadline) => {
+                note.detail = describe_deadline(deadline);
+                Action::Expire(deadline)
+            }
+            Decision::Delete => {
+                note.effect = Effect::Delete;
+                note.detail = now.map(describe_key).unwrap_or_default();
+                Action::Delete
+            }
+        };
+        self.writes.push((Write { key: change.key.clone(), guard, action }, note));
+    }
+
+    fn queue_elements(&mut self, task: usize, key: &KeyChange, key_type: KeyType) -> Result<()> {
+        let plan = self.plan;
+        let time = wall_clock_ms();
+        // Removals come last, because a collection that is empty for a moment is deleted.
+        for wants_removals in [false, true] {
+            for change in plan.elements(key) {
+                let change = change?;
+                let is_removal = change.state_before().is_none_or(|before| before.has_expired(time));
+                if is_removal != wants_removals {
+                    continue;
+                }
+                self.element_bytes += (key.key.len() + change.size()) as u64;
+                self.elements.push(PendingElement { task, key: key.key.clone(), key_type, change });
+                if self.elements.len() >= BATCH_ELEMENTS || self.element_bytes >= BATCH_BYTES {
+                    self.revert_elements()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads, decides and writes the pending elements.
+    fn revert_elements(&mut self) -> Result<()> {
+        let elements = std::mem::take(&mut self.elements);
+        self.element_bytes = 0;
+        let names: Vec<_> =
+            elements.iter().map(|element| (&element.key[..], &element.change.name[..])).collect();
+        let states = read_elements(self.client, &names)?;
+        let time = wall_clock_ms();
+        for (PendingElement { task, key, key_type, change }, state) in elements.into_iter().zip(states) {
+            let now = state.map_or(Now::Absent, |state| Now::Present(state.into()));
+            let decision = decide(change.state_before(), change.after.map(State::from), now, time);
+            let name = excerpt(&change.name);
+            let mut note = Note {
+                task,
+                effect: Effect::Revert,
+                element: Some(name.clone()),
+                detail: String::new(),
+                bytes: 0,
+            };
+            let action = match decision {
+                Decision::Keep => continue,
+                Decision::Conflict => {
+                    self.tasks[task]
+                        .report
+                        .add_conflict(note.element, reason(change.after.is_some(), state.is_some()));
+                    continue;
+                }
+                Decision::Put(deadline) | Decision::Expire(deadline) => {
+                    let Element(mut item) = change.before.expect("only what has existed is put back");
+                    if let Item::Field { expires_at_ms, .. } = &mut item {
+                        *expires_at_ms = deadline;
+                    }
+                    note.detail = describe_element(&name, &item);
+                    note.bytes = item.lengths().sum::<usize>() as u64;
+                    Action::PutElement(item)
+                }
+                Decision::Delete => {
+                    note.detail = format!("remove {name}");
+                    Action::RemoveElement(key_type, change.name.clone())
+                }
+            };
+            let guard = Guard::Element { key_type, name: change.name.into(), state };
+            self.writes.push((Write { key, guard, action }, note));
+        }
+        self.write()
+    }
+
+    fn write(&mut self) -> Result<()> {
+        let (writes, notes): (Vec<_>, Vec<_>) = self.writes.drain(..).unzip();
+        let outcomes = match &mut self.writer {
+            Some(writer) => writer.apply(writes)?,
+            None => writes.iter().map(|_| WriteOutcome::Written).collect(),
+        };
+        for (note, outcome) in notes.into_iter().zip(outcomes) {
+            let task = &mut self.tasks[note.task];
+            match outcome {
+                WriteOutcome::Written => {
+                    task.report.write.get_or_insert((note.effect, note.detail));
+                    task.report.written_bytes += note.bytes;
+                }
+                WriteOutcome::Outdated => task.is_outdated = true,
+                WriteOutcome::Rejected(reason) => {
+                    task.report.add_conflict(note.element, &format!("rejected: {reason}"))
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the reason for a conflict.
+fn reason(existed_after: bool, exists_now: bool) -> &'static str {
+    match (existed_after, exists_now) {
+        (true, true) => "changed since",
+        (true, false) => "removed since",
+        (false, true) => "created again since",
+        (false, false) => "may have been created and removed again since",
+    }
+}
+
+fn describe_key(state: KeyState) -> String {
+    let size = if state.key_type == KeyType::String {
+        format_bytes(state.length)
+    } else {
+        pluralize(state.length, "element")
+    };
+    format!("{}, {size}", state.key_type)
+}
+
+fn describe_deadline(deadline: Option<u64>) -> String {
+    deadline.map_or_else(|| "no TTL".to_owned(), |time| format!("expires at {}", format_time(time)))
+}
+
+fn describe_element(name: &str, item: &Item) -> String {
+    match item {
+        Item::Field { value, .. } => format!("{name} = \"{}\"", excerpt(&value.0)),
+        Item::Scored { score, .. } => format!("{name} = {score}"),
+        _ => format!("add {name}"),
+    }
+}

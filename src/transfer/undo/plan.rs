@@ -1,0 +1,323 @@
+//! The selected changes of a window, with everything that is needed to revert them. A plan is on disk, and does not depend on
+//! the present state of the cluster.
+
+use super::decision::{State, differ};
+use super::spool::{Extent, Spool};
+use crate::api::{Item, KeyType};
+use crate::encoding::codec::Blob;
+use crate::error::Result;
+use crate::kv::Snapshot;
+use crate::kv::dump::state::{Fragments, element, fragments, key_state};
+use crate::kv::dump::{Fragment, KeyInfo};
+use crate::kv::types::items::Element;
+use crate::kv::types::undo::{ElementState, KeyState};
+use crate::transfer::repository::changes::{Changed, Later, Window, for_each_change};
+use crate::transfer::repository::window::{Reader, Selection};
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+
+/// An undo finishes this many keys at most before it starts on others.
+pub const BATCH_KEYS: usize = 1000;
+
+/// What a window has done to a key or to an element.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Kind {
+    Created,
+    Changed,
+    Deleted,
+}
+
+/// Narrows the changes of the selected keys.
+#[derive(Debug)]
+pub struct Filter {
+    /// Distinct fields or members. If there are any, nothing else is reverted.
+    pub elements: Vec<Blob>,
+    /// Applies to those elements if there are any, and otherwise to keys.
+    pub only: Option<Kind>,
+}
+
+impl Filter {
+    fn admits(&self, existed_before: bool, existed_after: bool) -> bool {
+        let kind = match (existed_before, existed_after) {
+            (false, false) => return false,
+            (false, true) => Kind::Created,
+            (true, true) => Kind::Changed,
+            (true, false) => Kind::Deleted,
+        };
+        self.only.is_none_or(|only| only == kind)
+    }
+}
+
+/// A key at one end of the window.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PastKey {
+    pub state: KeyState,
+    /// An [`ElementState`] for each field with a TTL.
+    expiring_fields: Extent,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct KeyChange {
+    /// In its stored form.
+    pub key: Vec<u8>,
+    pub before: Option<PastKey>,
+    pub after: Option<PastKey>,
+    /// The [`Fragment`]s of the earlier value, if it may have to be written as a whole.
+    value: Option<(KeyInfo, Extent)>,
+    /// The [`ElementChange`]s, if the key has the same type at both ends, and the elements of that type have names.
+    elements: Option<Vec<Extent>>,
+}
+
+impl KeyChange {
+    pub fn has_elements(&self) -> bool {
+        self.elements.is_some()
+    }
+
+    /// Returns the approximate size of the earlier value, if the plan has it.
+    pub fn value_bytes(&self) -> u64 {
+        self.value.as_ref().map_or(0, |(_, extent)| extent.end - extent.start)
+    }
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ElementChange {
+    pub name: Vec<u8>,
+    pub before: Option<Element>,
+    pub after: Option<ElementState>,
+}
+
+impl ElementChange {
+    pub fn state_before(&self) -> Option<State> {
+        self.before.as_ref().map(|Element(item)| ElementState::of(item).into())
+    }
+
+    /// Returns the approximate memory that it takes, in bytes.
+    pub fn size(&self) -> usize {
+        self.name.len() + self.before.as_ref().map_or(0, |Element(item)| item.size())
+    }
+}
+
+impl From<KeyState> for State {
+    fn from(key: KeyState) -> State {
+        State { digest: key.digest, deadline: key.expires_at_ms }
+    }
+}
+
+impl From<ElementState> for State {
+    fn from(element: ElementState) -> State {
+        State { digest: Some(element.digest), deadline: element.expires_at_ms }
+    }
+}
+
+pub struct Plan {
+    /// The number of [`KeyChange`]s.
+    pub keys: u64,
+    filter: Filter,
+    changes: Spool,
+    /// What the extents refer to.
+    data: Spool,
+}
+
+impl Plan {
+    /// Replays `window`. Also returns what has been written since.
+    pub fn build<'a>(
+        reader: Reader<'a>,
+        selection: &Selection,
+        window: Window,
+        filter: Filter,
+    ) -> Result<(Plan, Later<'a>)> {
+        let mut plan = Plan { keys: 0, filter, changes: Spool::new()?, data: Spool::new()? };
+        let is_run = matches!(window, Window::Run(_));
+        // An undo can write the elements of a key in many transactions. They are in one of its batches.
+        let mut recent: VecDeque<KeyChange> = VecDeque::new();
+        let later = for_each_change(reader, selection, window, &mut |changed| {
+            if let Some(names) = changed.elements
+                && let Some(change) = recent.iter_mut().rev().find(|change| change.key == changed.key)
+                && change.has_elements()
+            {
+                return plan.extend(change, &changed, names);
+            }
+            if let Some(change) = plan.record(&changed, is_run)? {
+                plan.keys += 1;
+                recent.push_back(change);
+            }
+            if recent.len() > BATCH_KEYS
+                && let Some(oldest) = recent.pop_front()
+            {
+                plan.changes.push(&oldest)?;
+            }
+            Ok(())
+        })?;
+        for change in recent {
+            plan.changes.push(&change)?;
+        }
+        plan.changes.flush()?;
+        plan.data.flush()?;
+        Ok((plan, later))
+    }
+
+    /// Returns whether keys are selected with their deadlines, rather than some of their elements.
+    pub fn has_whole_keys(&self) -> bool {
+        self.filter.elements.is_empty()
+    }
+
+    pub fn changes(&self) -> impl Iterator<Item = Result<KeyChange>> {
+        self.changes.read(0..self.changes.end())
+    }
+
+    pub fn elements(&self, change: &KeyChange) -> impl Iterator<Item = Result<ElementChange>> {
+        change.elements.iter().flatten().flat_map(|extent| self.data.read(extent.clone()))
+    }
+
+    pub fn earlier_value(&self, change: &KeyChange) -> Option<(KeyInfo, Fragments<'_>)> {
+        let (info, extent) = change.value.clone()?;
+        Some((info, Box::new(self.data.read(extent))))
+    }
+
+    /// Returns the state that `key` would have at `time`, if only its fields had expired.
+    pub fn state_at(&self, key: Option<&PastKey>, time: u64) -> Result<Option<State>> {
+        let Some(key) = key else { return Ok(None) };
+        let mut state = key.state;
+        for field in self.data.read::<ElementState>(key.expiring_fields.clone()) {
+            let field = field?;
+            if State::from(field).has_expired(time) {
+                state.remove(field.digest);
+                if state.length == 0 {
+                    state.expires_at_ms = Some(time);
+                }
+            }
+        }
+        Ok(Some(state.into()))
+    }
+
+    /// Stores what it takes to revert `changed`, unless no selected part of it differs.
+    fn record(&mut self, changed: &Changed<'_>, is_run: bool) -> Result<Option<KeyChange>> {
+        let key = changed.key;
+        let before = key_state(changed.before, key)?;
+        let after = key_state(changed.after, key)?;
+        let is_whole = self.has_whole_keys();
+        if is_whole && !self.filter.admits(before.is_some(), after.is_some()) {
+            return Ok(None);
+        }
+
+        let has_names = before.zip(after).is_some_and(|(before, after)| {
+            before.key_type == after.key_type
+                && matches!(before.key_type, KeyType::Hash | KeyType::Set | KeyType::SortedSet)
+        });
+        let start = self.data.end();
+        if has_names && is_whole {
+            self.record_all_elements(changed)?;
+        } else if has_names {
+            self.record_elements(changed, &self.filter.elements.clone())?;
+        }
+        let elements = start..self.data.end();
+        let has_changed_key = is_whole && differ(before.map(State::from), after.map(State::from));
+        if elements.is_empty() && !has_changed_key {
+            return Ok(None);
+        }
+
+        // The elements that differ are enough, unless the key can expire, or a later transaction of the run empties it.
+        let may_vanish =
+            is_run || after.is_some_and(|after| after.expires_at_ms.is_some() || after.has_field_ttls);
+        let needs_value = is_whole && (!has_names || may_vanish);
+        Ok(Some(KeyChange {
+            key: key.to_vec(),
+            before: before.map(|state| self.record_key(changed.before, key, state)).transpose()?,
+            after: after.map(|state| self.record_key(changed.after, key, state)).transpose()?,
+            value: if needs_value { self.record_value(changed.before, key)? } else { None },
+            elements: has_names.then(|| Vec::from([elements])),
+        }))
+    }
+
+    /// Adds a further transaction of an undo to `change`. It reads only the elements that were written.
+    fn extend(&mut self, change: &mut KeyChange, changed: &Changed<'_>, names: &[Blob]) -> Result<()> {
+        if fragments(changed.after, changed.key)?.is_none() {
+            change.after = None;
+            change.elements = None;
+            return Ok(());
+        }
+        let start = self.data.end();
+        self.record_elements(changed, names)?;
+        change.elements.get_or_insert_default().push(start..self.data.end());
+        if let Some(after) = &mut change.after {
+            after.state.digest = None;
+        }
+        Ok(())
+    }
+
+    fn record_key(&mut self, snapshot: &Snapshot, key: &[u8], state: KeyState) -> Result<PastKey> {
+        let start = self.data.end();
+        if state.has_field_ttls {
+            for_each_element(snapshot, key, |_, item| {
+                let field = ElementState::of(&item);
+                if field.expires_at_ms.is_some() { self.data.push(&field) } else { Ok(()) }
+            })?;
+        }
+        Ok(PastKey { state, expiring_fields: start..self.data.end() })
+    }
+
+    fn record_value(&mut self, snapshot: &Snapshot, key: &[u8]) -> Result<Option<(KeyInfo, Extent)>> {
+        let Some((info, fragments)) = fragments(snapshot, key)? else { return Ok(None) };
+        let start = self.data.end();
+        for fragment in fragments {
+            self.data.push(&fragment?)?;
+        }
+        Ok(Some((info, start..self.data.end())))
+    }
+
+    fn record_all_elements(&mut self, changed: &Changed<'_>) -> Result<()> {
+        for_each_element(changed.before, changed.key, |name, before| {
+            self.record_element(name, Some(before), element(changed.after, changed.key, name)?)
+        })?;
+        for_each_element(changed.after, changed.key, |name, after| {
+            match element(changed.before, changed.key, name)? {
+                Some(_) => Ok(()),
+                None => self.record_element(name, None, Some(after)),
+            }
+        })
+    }
+
+    fn record_elements(&mut self, changed: &Changed<'_>, names: &[Blob]) -> Result<()> {
+        for name in names {
+            let before = element(changed.before, changed.key, name)?;
+            let after = element(changed.after, changed.key, name)?;
+            if self.filter.admits(before.is_some(), after.is_some()) {
+                self.record_element(name, before, after)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn record_element(&mut self, name: &[u8], before: Option<Item>, after: Option<Item>) -> Result<()> {
+        if before == after {
+            return Ok(());
+        }
+        let after = after.as_ref().map(ElementState::of);
+        let change = ElementChange { name: name.to_vec(), before: before.map(Element), after };
+        if differ(change.state_before(), after.map(State::from)) {
+            self.data.push(&change)?;
+        }
+        Ok(())
+    }
+}
+
+/// Calls `visit` with the name and the item of each element of a hash, a set or a sorted set.
+fn for_each_element(
+    snapshot: &Snapshot,
+    key: &[u8],
+    mut visit: impl FnMut(&[u8], Item) -> Result<()>,
+) -> Result<()> {
+    let Some((_, fragments)) = fragments(snapshot, key)? else { return Ok(()) };
+    for fragment in fragments {
+        let Fragment::Items(items) = fragment? else { continue };
+        for Element(item) in items {
+            if let Item::Value(name) | Item::Field { field: name, .. } | Item::Scored { member: name, .. } =
+                &item
+            {
+                let name = name.0.clone();
+                visit(&name, item)?;
+            }
+        }
+    }
+    Ok(())
+}
