@@ -3,9 +3,10 @@
 use super::{Repository, format, moment, now};
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::watcher::EventStream;
-use catstore_harness::{Cluster, StopOnDrop, sleep_ms};
+use catstore_harness::{Cluster, StopOnDrop, list_files, sleep_ms};
 use rustix::process::Signal;
 use std::ops::Range;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 const SESSIONS: Range<u64> = 0..3000;
@@ -181,11 +182,20 @@ fn window_that_the_repository_does_not_cover_is_refused() {
     let from = moment();
     server.put("key", "bad");
     let to = moment();
-    repository.catch_up();
+
+    // Losing the segments of a later write leaves a gap.
+    let [earlier, later, _] = ["kept", "unarchived", "last"].map(|key| {
+        server.put(key, "1");
+        repository.catch_up();
+        list_files(Path::new(&repository.location))
+    });
     archiver.signal(Signal::TERM);
     archiver.assert_exit(0);
-    cluster.run(&["backup", "--end"]).assert_exit(0);
-    server.put("unarchived", "1");
+    for path in later {
+        if !earlier.contains(&path) && path.parent().unwrap().ends_with("log") && path.exists() {
+            std::fs::remove_file(path).unwrap();
+        }
+    }
     let _archiver = repository.follow(&server.address(), &[]);
     repository.catch_up();
     let after_gap = moment();

@@ -235,7 +235,7 @@ impl Application {
                 (_, "hash") => format!("HSET {key} {name} {value}"),
                 (7..=11, "set") => format!("SREM {key} {name}"),
                 (_, "set") => format!("SADD {key} {name}"),
-                (7..=10, _) => format!("ZREM {key} {name}"),
+                (7..=9, _) => format!("ZREM {key} {name}"),
                 _ => format!("ZADD {key} {value}.5 {name}"),
             };
             self.redis.pipeline(&commands.split(';').collect::<Vec<_>>());
