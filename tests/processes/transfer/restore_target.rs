@@ -2,7 +2,7 @@
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::{ChildGuard, Cluster, CmdOutput, binary, counter, slot_counts, wait_until};
+use catstore_harness::{ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::io::Write as _;
 use std::process::Stdio;
@@ -55,7 +55,8 @@ fn restore_around(cluster: &Cluster, archive: &[u8], meanwhile: impl FnOnce()) -
 
 #[test]
 fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
-    let cluster = Cluster::start();
+    let env = TestEnv::new();
+    let cluster = Cluster::of(env.server(&[]), env);
     let _second = cluster.add_group();
     wait_until("the slots are balanced", || {
         (slot_counts(cluster.server.port) == (vec![(0, 8192), (1, 8192)], 0)).then_some(())
@@ -90,7 +91,8 @@ fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
             assert!(run(&cluster, &format!("{line} --group {group}"), 0).text().contains("restored 1 key"));
         }
         run(&cluster, &format!("{line} --db 0 --key a --into-db {name}"), 0);
-        assert_eq!(run(&cluster, &format!("list --db {name}"), 0).text(), "a\n");
+        assert_eq!(run(&cluster, &format!("get a --db {name}"), 0).text(), "old");
+        run(&cluster, &format!("get b --db {name}"), 1);
     }
 }
 
