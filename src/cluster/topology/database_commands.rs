@@ -313,7 +313,8 @@ impl Topology {
     fn restore_databases(&mut self, saved: &SavedDatabases) -> Result<(), TopologyReply> {
         if let Some(SavedSettings { notify_flags, rebalance }) = saved.cluster {
             self.settings.notify_flags = notify_flags;
-            self.settings.rebalance = rebalance;
+            // This cluster may have been started with --no-rebalance.
+            self.settings.rebalance &= rebalance;
         }
         for (&number, settings) in &saved.settings {
             let current = self.settings_of(number);
