@@ -159,6 +159,15 @@ impl Builder {
                 if value.len() <= CHUNK_SIZE =>
             {
                 check_content_type(&content_type)?;
+                // A key that must be absent needs no deleting, which saves the lookup that its condition costs.
+                if let Some(Precondition { key: absent, expected: Expected::Absent }) =
+                    self.transaction.preconditions.last()
+                    && let Some(Command::Key(KeyCommand::Delete(deleted))) = self.transaction.commands.last()
+                    && *absent == key
+                    && deleted.as_slice() == std::slice::from_ref(&key)
+                {
+                    self.transaction.commands.pop();
+                }
                 self.push(StringCommand::Set(Set { content_type, ..Set::new(key, value) }));
             }
             (LoadStep::Blocks { offset, bytes }, Some((key, KeyType::String))) => {
