@@ -15,8 +15,8 @@ fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
     let mut archiver = repository.follow(&servers[0].address(), &[]);
     archiver.wait_for(&["a chain starts"]);
 
-    // The archiver sees the group while it is empty, but can write nothing of it.
-    let obstacle = Path::new(&repository.location).join("group-1");
+    // The archiver sees the group while it is empty, but can write nothing of it. Its ID is that of its first member.
+    let obstacle = Path::new(&repository.location).join("group-3");
     fs::write(&obstacle, "").unwrap();
     let _added = env.join_new_group(&servers[0], &[]);
     archiver.wait_for(&["cannot write"]);
@@ -32,7 +32,7 @@ fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
     repository.catch_up();
     assert_eq!(repository.periods().len(), 1);
     assert!(repository.restore(&["--dry-run", "--at", &moment]).assert_exit(0).text().contains("20 keys"));
-    assert!(archiver.assert_exit(3).contains("but group 1"));
+    assert!(archiver.assert_exit(3).contains("but group 3"));
     wait_until("the problem is over", || (!status().contains("cannot write")).then_some(()));
 }
 
