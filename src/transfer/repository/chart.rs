@@ -7,7 +7,7 @@ use crate::kv::dump::events::{Effect, Event, KeyEvent};
 use foldhash::HashMap;
 use serde::Serialize;
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{AddAssign, Range};
 
 /// A window is divided into at most this many steps. Their bounds are round times, which can add a bucket.
@@ -54,8 +54,14 @@ pub struct Bucket {
     /// In Unix milliseconds.
     pub window: Range<u64>,
     pub counts: Counts,
-    /// The number of writes in each database.
-    pub databases: BTreeMap<u8, u64>,
+    databases: BTreeMap<u8, Counts>,
+}
+
+impl Bucket {
+    fn add(&mut self, database: u8, counts: Counts) {
+        self.counts += counts;
+        *self.databases.entry(database).or_default() += counts;
+    }
 }
 
 #[derive(Debug)]
@@ -148,8 +154,7 @@ impl Chart {
             changed: (event.effect == Effect::Changed).into(),
             deleted: (event.effect == Effect::Deleted).into(),
         };
-        self.pending.counts += counts;
-        *self.pending.databases.entry(database).or_default() += 1;
+        self.pending.add(database, counts);
 
         // As in `catstore du`, a prefix ends at the first separator after the selected one.
         let beyond = rest.iter().position(|byte| b":/".contains(byte)).map_or(0, |at| rest.len() - at - 1);
@@ -170,15 +175,12 @@ impl Chart {
         // The time is outside the window if a clock has been set back.
         let position = self.buckets.partition_point(|bucket| bucket.window.start <= time).saturating_sub(1);
         let bucket = &mut self.buckets[position];
-        let pending = std::mem::take(&mut self.pending);
-        bucket.counts += pending.counts;
-        for (database, count) in pending.databases {
-            *bucket.databases.entry(database).or_default() += count;
+        for (database, counts) in std::mem::take(&mut self.pending).databases {
+            bucket.add(database, counts);
         }
         for (database, count) in self.pending_flushes.drain(..) {
             if self.prefix.is_empty() {
-                bucket.counts.deleted += count;
-                *bucket.databases.entry(database).or_default() += count;
+                bucket.add(database, Counts { deleted: count, ..Counts::default() });
             }
             *self.flushes.entry((time, database)).or_default() += count;
             if self.flushes.len() > MAX_FLUSHES {
@@ -204,10 +206,25 @@ impl Chart {
         prefixes
     }
 
-    /// Returns the window of the adjacent buckets whose changes or deletions stand out most, and their busiest database.
+    /// Returns the window and the database in which changes or deletions stand out most.
     pub fn peak(&self) -> Option<(Range<u64>, u8)> {
-        let changed = deviations(self.buckets.iter().map(|bucket| bucket.counts.changed).collect());
-        let deleted = deviations(self.buckets.iter().map(|bucket| bucket.counts.deleted).collect());
+        let databases: BTreeSet<u8> =
+            self.buckets.iter().flat_map(|bucket| bucket.databases.keys().copied()).collect();
+        let peaks = databases.into_iter().filter_map(|database| Some((self.peak_of(database)?, database)));
+        let ((window, _), database) =
+            peaks.max_by(|((_, left), _), ((_, right), _)| left.total_cmp(right))?;
+        Some((window, database))
+    }
+
+    /// Returns the window of the adjacent buckets that stand out most in `database`, and their highest deviation.
+    fn peak_of(&self, database: u8) -> Option<(Range<u64>, f64)> {
+        let counts: Vec<Counts> = self
+            .buckets
+            .iter()
+            .map(|bucket| bucket.databases.get(&database).copied().unwrap_or_default())
+            .collect();
+        let changed = deviations(counts.iter().map(|counts| counts.changed).collect());
+        let deleted = deviations(counts.iter().map(|counts| counts.deleted).collect());
         let scores: Vec<f64> =
             changed.into_iter().zip(deleted).map(|(changed, deleted)| changed.max(deleted)).collect();
         let (top, highest) = scores.iter().enumerate().max_by(|left, right| left.1.total_cmp(right.1))?;
@@ -217,8 +234,7 @@ impl Chart {
         }
         let first = scores[..top].iter().rposition(is_ordinary).map_or(0, |position| position + 1);
         let end = scores[top..].iter().position(is_ordinary).map_or(scores.len(), |position| top + position);
-        let (database, _) = self.buckets[top].databases.iter().max_by_key(|(_, count)| **count)?;
-        Some((self.buckets[first].window.start..self.buckets[end - 1].window.end, *database))
+        Some((self.buckets[first].window.start..self.buckets[end - 1].window.end, *highest))
     }
 }
 
@@ -243,6 +259,7 @@ fn deviations(counts: Vec<u64>) -> Vec<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::slots::stored_key;
 
     #[test]
     fn a_burst_stands_out_from_traffic_with_countless_prefixes() {
@@ -250,7 +267,7 @@ mod tests {
         for time in (0..HOUR).step_by(100) {
             let event = KeyEvent { key: b"user:7", effect: Effect::Deleted, version: 1, undo: None };
             chart.add(Event::Key(KeyEvent {
-                key: time.to_string().as_bytes(),
+                key: &stored_key(2, time.to_string().as_bytes()),
                 effect: Effect::Changed,
                 ..event
             }));
