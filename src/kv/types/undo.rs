@@ -230,7 +230,10 @@ pub(in crate::kv) fn read_value(
         let end = meta.size.min(offset.saturating_add(CHUNK_SIZE as u64));
         let bytes = txn.read_range(&entry, offset..end)?;
         txn.budget.charge_work(bytes.len() as u64)?;
-        state.add(digest_of(&(offset, &meta.content_type, &bytes)), bytes.len());
+        // A large string is put back by an upload, which spells out the default type.
+        let content_type: &str = &meta.content_type;
+        let content_type = if content_type == "application/octet-stream" { "" } else { content_type };
+        state.add(digest_of(&(offset, content_type, &bytes)), bytes.len());
         offset = end;
         end == meta.size
     } else {
