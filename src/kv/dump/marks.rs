@@ -24,6 +24,8 @@ struct Mark {
     last_version: u64,
     /// Whether the last event has removed it.
     is_removed: bool,
+    /// Whether its last event in the window is an eviction, which leaves nothing of the changes to undo.
+    is_evicted: bool,
     is_touched_later: bool,
 }
 
@@ -100,7 +102,10 @@ impl Marks {
             mark.is_changed = true;
             self.counts[usize::from(slot(event.key))] += 1;
         }
-        mark.version = mark.version.max(event.version);
+        if event.version >= mark.version {
+            mark.version = event.version;
+            mark.is_evicted = event.effect == Effect::Evicted;
+        }
         mark.follow(event);
         self.put(event.key, mark)
     }
@@ -144,13 +149,14 @@ impl Marks {
         slots.iter().map(|slot| self.counts[usize::from(slot)]).sum()
     }
 
-    /// Visits the changed keys of `slots` in byte order.
+    /// Visits the changed keys of `slots` in byte order, except those that the window has left evicted.
     pub fn for_each(&self, slots: &SlotSet, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
         try_scan(
             |visit| self.rows.state().scan(keys::RECORDS.0, keys::RECORDS.1, visit),
             |row, mark| {
                 let key = keys::record_key(row).unwrap_or_default();
-                if slots.contains(slot(key)) && Mark::decode(mark)?.is_changed {
+                let mark = Mark::decode(mark)?;
+                if slots.contains(slot(key)) && mark.is_changed && !mark.is_evicted {
                     visit(key)?;
                 }
                 Ok(ControlFlow::Continue(()))
@@ -183,5 +189,31 @@ impl Marks {
         let mark = self.get(key)?.unwrap_or_default();
         let was_present = !mark.is_removed && self.flushes.last(slot(key)) <= mark.last_version;
         Ok(mark.is_touched_later || was_present && self.later_flushes.last(slot(key)) > mark.last_version)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_does_not_turn_a_change_into_a_deletion() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut marks = Marks::new(dir.path()).unwrap();
+        for (key, effect, version) in [
+            ("evicted", Effect::Changed, 1),
+            ("evicted", Effect::Evicted, 2),
+            ("refilled", Effect::Created, 4),
+            ("refilled", Effect::Evicted, 3),
+        ] {
+            marks.add(KeyEvent { key: key.as_bytes(), effect, version, undo: None }).unwrap();
+        }
+        let mut visited = Vec::new();
+        let visit = |key: &[u8]| {
+            visited.push(key.to_vec());
+            Ok(())
+        };
+        marks.for_each(&SlotSet::all(), visit).unwrap();
+        assert_eq!(visited, [b"refilled".to_vec()]);
     }
 }
