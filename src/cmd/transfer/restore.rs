@@ -161,6 +161,9 @@ impl Args {
         let reader = repository.reader(client);
         let catalog =
             recent::read_catalog(objects, self.branch, client, self.at, &SlotSet::all(), reader.report)?;
+        if let Some(client) = client {
+            catalog.check_target(objects, &client.cached_view().cluster).map_err(unchanged)?;
+        }
         let time = self.at.unwrap_or(LATEST);
         let saved = match catalog.read_settings(objects, time) {
             Err(error) if error.code() == ErrorCode::Corrupt => {

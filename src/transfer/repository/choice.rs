@@ -49,6 +49,27 @@ impl Catalog {
         if catalogs.iter().all(|catalog| catalog.problems.is_empty()) { Ok(catalogs) } else { read() }
     }
 
+    /// Fails with [`ErrorCode::Conflict`] if this branch was not chosen, and belongs to a copy of the cluster `target`. While
+    /// the archiver of an original is stopped, a copy that was restored for a drill looks like its successor.
+    pub fn check_target(&self, objects: &Objects, target: &str) -> Result<()> {
+        if self.is_chosen || self.restored_from.is_none() || self.cluster.as_deref() == Some(target) {
+            return Ok(());
+        }
+        let inventory = read_inventory(objects)?;
+        let Some(last) = inventory.sessions.get(&self.branch) else { return Ok(()) };
+        let Some(own) = inventory.lineage(last).find(|session| session.cluster == target) else {
+            return Ok(());
+        };
+        let detail = format!(
+            "{} has that moment only of cluster {}, which was restored from this one",
+            self.location, last.cluster
+        );
+        Err(Error::new(ErrorCode::Conflict, detail).hint(format!(
+            "start the archiver of this cluster, or add --branch {:08x} for its own history or --branch {:08x} for the copy's",
+            own.id, last.id
+        )))
+    }
+
     /// Returns what restores `wanted` at `time`.
     pub(super) fn choose(&self, time: u64, wanted: &SlotSet) -> Result<Vec<Cut<'_>>> {
         if time == LATEST && !self.is_chosen {

@@ -120,3 +120,19 @@ fn restored_cluster_continues_the_repository_with_its_retention() {
     new.assert_value("latest/key", "new");
     new.assert_value("earlier/key", "old");
 }
+
+#[test]
+fn original_does_not_get_the_keys_of_a_drill_unasked() {
+    let env = TestEnv::new();
+    let original = env.server(&[]);
+    let repository = Repository::directory(&env);
+    original.put("owner", "production");
+    archive(&repository, &original, &[]);
+    let drill = env.server(&[]);
+    repository.restore(&["--master", &drill.address()]).assert_exit(0);
+    drill.put("owner", "drill");
+    archive(&repository, &drill, &[]);
+
+    repository.restore(&["--master", &original.address(), "--yes"]).assert_exit(4);
+    original.assert_value("owner", "production");
+}
