@@ -181,6 +181,21 @@ impl Args {
         let options = self.options(&saved, group)?;
         let mut moment = Moment::find(reader, &catalog, time, &options).map_err(unchanged)?;
         output::eprint_line(moment.describe());
+        let mut concerns = Vec::new();
+        for number in catalog.dropped_unseen(objects, time, &saved)? {
+            if options.database.is_none_or(|only| only == number) {
+                concerns.push(format!(
+                    "database {number} was dropped while the archiver was stopped, so at that moment it may have \
+                     the keys of another application"
+                ));
+            }
+        }
+        if self.dry_run {
+            self.operator.warn(&concerns);
+        } else {
+            let advice = "`catstore history` shows when its keys were deleted";
+            self.operator.ask("the restore", &concerns, advice, false).map_err(unchanged)?;
+        }
         let hand_over = |client: &Client| archiver::hand_over(objects, &catalog, client);
         let backup =
             Backup { name: &objects.name, source: &mut moment, saved, cluster, hand_over: &hand_over };

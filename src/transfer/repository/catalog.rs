@@ -141,6 +141,24 @@ impl Catalog {
         settings::read_at(&self.records, time, objects)
     }
 
+    /// Returns the databases that were dropped during a pause of the archiver that includes `time`. Nothing records when, so
+    /// the settings of that moment, `saved`, may describe an earlier owner of their keys.
+    pub fn dropped_unseen(&self, objects: &Objects, time: u64, saved: &SavedDatabases) -> Result<Vec<u8>> {
+        let [record, next, ..] = &self.records[settings::position_at(&self.records, time)..] else {
+            return Ok(Vec::new());
+        };
+        let mut segments = self.timelines.values().flat_map(|timeline| &timeline.segments);
+        if segments.any(|segment| segment.session == record.session && segment.until >= time) {
+            return Ok(Vec::new());
+        }
+        let mut generations = match next.read(objects) {
+            Err(error) if error.code() == ErrorCode::Corrupt => return Ok(Vec::new()),
+            later => later?.generations,
+        };
+        generations.retain(|number, generation| saved.generations.get(number) != Some(&*generation));
+        Ok(generations.into_keys().collect())
+    }
+
     /// Reads the manifests and the handovers, after the names of all objects have been added.
     pub(super) fn read_details(&mut self, objects: &Objects) -> Result<()> {
         self.records.sort();

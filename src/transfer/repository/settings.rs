@@ -39,7 +39,7 @@ impl Record {
 }
 
 /// Returns the position in the sorted `records` of the one that applies at `time`.
-fn position_at(records: &[Record], time: u64) -> usize {
+pub(super) fn position_at(records: &[Record], time: u64) -> usize {
     records.iter().rposition(|record| record.time <= time).unwrap_or(0)
 }
 

@@ -1,6 +1,6 @@
 //! The repository knows what its operator meant, and a restore never guesses.
 
-use super::{Repository, format, now};
+use super::{Repository, format, moment, now};
 use catstore_harness::redis_client::Redis;
 use catstore_harness::{Node, TestEnv, copy_dir, run_command, slot_counts, wait_until};
 use rustix::process::Signal;
@@ -135,4 +135,20 @@ fn original_does_not_get_the_keys_of_a_drill_unasked() {
 
     repository.restore(&["--master", &original.address(), "--yes"]).assert_exit(4);
     original.assert_value("owner", "production");
+}
+
+#[test]
+fn restore_asks_if_a_database_may_have_had_another_owner() {
+    let env = TestEnv::new();
+    let server = env.server(&[]);
+    let repository = Repository::directory(&env);
+    env.run_at(&server, &["database", "set", "1", "--name", "shop"]).assert_exit(0);
+    archive(&repository, &server, &[]);
+    env.run_at(&server, &["database", "drop", "shop", "--yes"]).assert_exit(0);
+    Redis::connect(server.port).unwrap().pipeline(&["SELECT 1", "SET foreign 1"]);
+    let at = moment();
+    archive(&repository, &server, &[]);
+
+    let output = env.run_at(&server, &["restore", "--at", &at, "--db", "shop", "--into-db", "2"]);
+    assert!(output.code == 2 && output.stderr.contains("another application"), "{output:?}");
 }
