@@ -21,6 +21,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 const MIN_KEEP: Duration = Duration::from_secs(5);
+/// How long a failing archiver looks for a cluster that has replaced its own.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `catstore backup`.
 #[derive(Debug, clap::Args)]
@@ -95,6 +97,7 @@ impl Args {
         let stop = signals::shutdown_flag()?;
         archiver::archive(archiver::Settings {
             client: &client,
+            reconnect: &|| self.client.connect_with_timeout(RECONNECT_TIMEOUT),
             objects: &Objects::open(repository)?.stopped_by(&stop),
             keep: self.keep,
             confirm_shortening: &|| {

@@ -53,6 +53,8 @@ const SETTINGS: &str = "the settings of the databases";
 #[derive(Clone, Copy)]
 pub struct Settings<'a> {
     pub client: &'a Client,
+    /// Connects to whichever cluster is at the addresses of `client` now.
+    pub reconnect: &'a (dyn Fn() -> Result<Client> + Sync),
     pub objects: &'a Objects,
     /// How far back moments stay restorable, unless that is to stay as the repository records it.
     pub keep: Option<Duration>,
@@ -149,10 +151,25 @@ impl Archiver<'_> {
     /// Fetches the current view, which must be of the same cluster.
     fn view(&self) -> Result<ClusterView> {
         let view = self.settings.client.cluster()?;
-        if view.cluster != self.session.cluster {
-            return Err(Error::new(ErrorCode::Conflict, "another cluster has taken the place of this one"));
+        let is_failing = !self.problems.lock().is_empty() && !self.is_stopping();
+        if view.cluster != self.session.cluster || is_failing && self.has_successor() {
+            return Err(Error::new(ErrorCode::Conflict, "another cluster has taken the place of this one")
+                .hint("start the archiver again to continue with it"));
         }
         Ok(view)
+    }
+
+    /// Returns whether a cluster that was restored from this branch has opened at the same addresses. To the archiver's own
+    /// client, its nodes only seem to be down.
+    fn has_successor(&self) -> bool {
+        let Ok(client) = (self.settings.reconnect)() else { return false };
+        let view = client.cached_view();
+        // The restore may run in the archiver's container, which must not end before it.
+        if view.cluster == self.session.cluster || view.awaits_restore {
+            return false;
+        }
+        let Ok(Some(source)) = session_of(&client) else { return false };
+        self.ancestors.iter().chain([&self.session]).any(|session| session.id == source)
     }
 
     fn record_settings(&self, recorder: &mut Recorder) -> Result<()> {
