@@ -13,9 +13,10 @@ use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::archive_file::ArchiveFile;
-use crate::transfer::repository::catalog::LATEST;
+use crate::transfer::repository::catalog::{Catalog, LATEST};
 use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::restore::Moment;
+use crate::transfer::repository::window::Reader;
 use crate::transfer::repository::{archiver, branches, recent};
 use crate::transfer::restore::{Action, RestoreOptions, Restored, Sink, Source};
 use std::ffi::OsString;
@@ -159,8 +160,7 @@ impl Args {
             return periods::list(objects, self.branch);
         }
         let reader = repository.reader(client);
-        let catalog =
-            recent::read_catalog(objects, self.branch, client, self.at, &SlotSet::all(), reader.report)?;
+        let catalog = self.read_catalog(reader)?;
         if let Some(client) = client {
             catalog.check_target(objects, &client.cached_view().cluster).map_err(unchanged)?;
         }
@@ -200,6 +200,26 @@ impl Args {
         let backup =
             Backup { name: &objects.name, source: &mut moment, saved, cluster, hand_over: &hand_over };
         self.restore(backup, options, if self.dry_run { None } else { client })
+    }
+
+    /// Reads the branch to restore. A drill does not make the moments of its original ambiguous.
+    fn read_catalog(&self, reader: Reader<'_>) -> Result<Catalog> {
+        let Reader { objects, client, report, .. } = reader;
+        let read = |branch| recent::read_catalog(objects, branch, client, self.at, &SlotSet::all(), report);
+        let catalog = read(self.branch);
+        // Without --at, choosing a branch would also accept its lost writes.
+        if self.at.is_some()
+            && self.branch.is_none()
+            && catalog.as_ref().is_err_and(|error| error.code() == ErrorCode::Conflict)
+            && let Some(client) = client
+            && let Some(own) = Catalog::original_branch(objects, &client.cached_view().cluster)?
+        {
+            report(&format!(
+                "note: reading branch {own:08x} of this cluster; --list shows those of its copies"
+            ));
+            return read(Some(own));
+        }
+        catalog
     }
 
     /// Returns the ID and the slots of `--group`. Only the `cluster` that was backed up knows the names of its groups.

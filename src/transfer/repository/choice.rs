@@ -70,6 +70,18 @@ impl Catalog {
         )))
     }
 
+    /// Returns the branch of `cluster`, if all others belong to clusters that were restored from it, as in a drill. Fails like
+    /// [`Catalog::read`].
+    pub fn original_branch(objects: &Objects, cluster: &str) -> Result<Option<u32>> {
+        let inventory = read_inventory(objects)?;
+        let (own, others): (Vec<&Session>, Vec<&Session>) =
+            inventory.tips(None, objects)?.into_iter().partition(|tip| tip.cluster == cluster);
+        let [own] = own[..] else { return Ok(None) };
+        let are_copies =
+            others.iter().all(|tip| inventory.lineage(tip).any(|earlier| earlier.cluster == cluster));
+        Ok(are_copies.then_some(own.id))
+    }
+
     /// Returns what restores `wanted` at `time`.
     pub(super) fn choose(&self, time: u64, wanted: &SlotSet) -> Result<Vec<Cut<'_>>> {
         if time == LATEST && !self.is_chosen {
