@@ -21,7 +21,7 @@ use crate::transfer::repository::{archiver, branches, recent};
 use crate::transfer::restore::{Action, RestoreOptions, Restored, Sink, Source};
 use std::ffi::OsString;
 use std::fs::File;
-use std::io;
+use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use time::OffsetDateTime;
@@ -125,6 +125,10 @@ impl Args {
             return Err(Error::new(ErrorCode::Usage, format!("{name} is not a repository")).hint(
                 "--at, --list and --branch need the directory or the s3:// URL of `catstore backup --follow`",
             ));
+        }
+        if path.is_none() && io::stdin().is_terminal() {
+            return Err(Error::new(ErrorCode::Usage, "refusing to read an archive from a terminal")
+                .hint("name a file or a repository, or pass --at TIME for the cluster's repository"));
         }
         let opened =
             path.map_or_else(|| io::stdin().as_fd().try_clone_to_owned().map(File::from), File::open);
@@ -376,6 +380,9 @@ fn report(name: &str, summary: &str, restored: &Restored) -> Result<()> {
 
 /// Parses a time as in RFC 3339, or one such as `5m ago`, into Unix milliseconds.
 pub(super) fn parse_moment(text: &str) -> Result<u64, String> {
+    if text == "now" {
+        return Ok(wall_clock_ms());
+    }
     let millis = match text.strip_suffix("ago") {
         Some(age) => {
             parse_duration(age.trim()).ok().map(|age| wall_clock_ms().saturating_sub(age.as_millis() as u64))

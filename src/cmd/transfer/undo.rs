@@ -38,7 +38,7 @@ pub struct Args {
     /// Start of the period, such as 2027-01-31T12:00:00Z or '5m ago'
     #[arg(long, value_name = "TIME", value_parser = parse_moment, required_unless_present = "run")]
     from: Option<u64>,
-    /// End of the period
+    /// End of the period, which may be `now`
     #[arg(long, value_name = "TIME", value_parser = parse_moment, required_unless_present = "run")]
     to: Option<u64>,
     /// Revert only keys with this prefix
