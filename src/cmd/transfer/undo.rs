@@ -93,7 +93,8 @@ impl Args {
 
         // Look first.
         let preview = undo.run(None, progress::keys_bar("previewing")).map_err(unchanged)?;
-        let database = self.db.clone().unwrap_or_else(|| selection.database.to_string());
+        let database =
+            self.db.clone().unwrap_or_else(|| client.cached_view().database_label(selection.database));
         let subject = format!(
             "{} of database {database} changed {period}",
             pluralize(preview.selected, "selected key")
@@ -154,7 +155,7 @@ impl Args {
                 Error::new(ErrorCode::Usage, "the prefix is empty").hint("omit --prefix to select all keys")
             );
         }
-        let named = self.db.as_deref().map(|name| client.cached_view().find_database(name)).transpose()?;
+        let named = self.db.as_deref().map(|name| self.find_database(client, name)).transpose()?;
         let database = self.run.map(database_of_run).or(named).unwrap_or(0);
         if named.is_some_and(|named| named != database) {
             return Err(Error::new(ErrorCode::Usage, format!("that undo ran in database {database}"))
@@ -162,6 +163,16 @@ impl Args {
         }
         let prefix = self.key.as_deref().or(self.prefix.as_deref()).map(arg_bytes).unwrap_or_default();
         Ok(Selection { database, prefix: prefix.to_vec(), is_exact: self.key.is_some() })
+    }
+
+    fn find_database(&self, client: &Client, name: &str) -> Result<u8> {
+        client.cached_view().find_database(name).map_err(|error| {
+            let Some(time) = self.from.map(format_time) else { return error };
+            error.hint(format!(
+                "see `catstore database list`; if it was dropped, create it again, and run \
+                 `catstore restore --at {time} --db {name} --into-db {name}`"
+            ))
+        })
     }
 
     fn filter(&self) -> Filter {
@@ -184,7 +195,7 @@ impl Args {
             let verb = if self.dry_run { "would be" } else { "were" };
             let detail = format!("conflicts in {} {verb} left alone", pluralize(report.conflicts, "key"));
             return Err(Error::new(ErrorCode::ConditionFailed, detail)
-                .hint("see their changes with `catstore history --key`"));
+                .hint("see their changes with `catstore history --db DATABASE --key KEY`"));
         }
         printed
     }

@@ -10,7 +10,7 @@ use super::playback::Playback;
 use super::route::scratch_error;
 use super::window::{Reader, Selection, Stretch, check_order, is_same_log};
 use crate::api::slots::database_slots;
-use crate::api::{ClusterView, SlotSet};
+use crate::api::{ClusterView, SlotSet, find_database};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -96,13 +96,23 @@ pub fn for_each_change<'a>(
     }
     reader.check(&catalog, &period, &slots)?;
 
-    let generations = catalog.read_settings(reader.objects, period.start)?.generations;
+    let saved = catalog.read_settings(reader.objects, period.start)?;
+    if let Some(view) = &view
+        && let name = view.database_label(selection.database)
+        && find_database(&saved.settings, &name).is_ok_and(|earlier| earlier != selection.database)
+    {
+        (reader.report)(&format!(
+            "warning: another database was named {name} then; to get its keys back, run \
+             `catstore restore --at {} --db {name} --into-db {name}`",
+            format_time(period.start)
+        ));
+    }
     let mut later = Later {
         reader,
         selection: selection.clone(),
         window,
         start: period.start,
-        generation: generations.get(&selection.database).copied().unwrap_or(0),
+        generation: saved.generations.get(&selection.database).copied().unwrap_or(0),
         marks: Marks::new(reader.scratch).map_err(scratch_error)?,
         archived_until: period.end,
         owners: BTreeSet::new(),
