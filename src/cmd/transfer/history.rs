@@ -152,7 +152,9 @@ impl Args {
             format!(" --prefix {}", quote(self.prefix()))
         };
         out += &format!("changes or deletions stand out from {}\n", format_window(&peak));
-        out += &format!("to look closer:     {}{prefix}\n", self.command("history", &database, &peak));
+        // The first and the last writes of a burst may be too few for their rows to stand out.
+        let around = peak.start.saturating_sub(chart.step_ms)..peak.end + chart.step_ms;
+        out += &format!("to look closer:     {}{prefix}\n", self.command("history", &database, &around));
         out +=
             &format!("to see one key:     {} --key KEY\n", self.command("history", &database, &chart.window));
         out + &format!("to preview an undo: {}{prefix} --dry-run\n", self.command("undo", &database, &peak))

@@ -161,6 +161,9 @@ impl<'a> Reader<'a> {
         if from.is_some_and(|from| from < start) {
             (self.report)(&format!("note: the history starts at {}", format_time(start)));
         }
+        if catalog.restored_from.is_some() && from.is_some_and(|from| from < start) {
+            (self.report)("note: a --to before this cluster was restored shows the history of its source");
+        }
         if to.unwrap_or(now) > end + SETTLING_MS {
             (self.report)(&format!("note: the history ends at {}", format_time(end)));
         }
