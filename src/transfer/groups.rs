@@ -77,7 +77,7 @@ impl Attempt {
     }
 
     /// Returns the step that makes a load part of this attempt.
-    pub(super) fn step(self) -> LoadStep {
+    pub fn step(self) -> LoadStep {
         LoadStep::Restore(RestoreCommand::Fence(self.fence))
     }
 }

@@ -9,7 +9,6 @@
 //!
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
-use super::groups::Attempt;
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
@@ -165,8 +164,8 @@ pub struct Loader<'a> {
     pub max_item_bytes: usize,
     /// The encoded step that claims a lock, or nothing.
     claim: Vec<u8>,
-    /// The restore that the loads belong to, if the cluster awaits one.
-    pub attempt: Option<Attempt>,
+    /// The step that fails a load once another restore has begun, if the cluster awaits one.
+    pub fence: Option<Box<LoadStep>>,
     /// The buffered keys, by group.
     buffered: BTreeMap<Option<u32>, SmallKeys>,
     /// The number of keys that have been written.
@@ -199,7 +198,7 @@ impl<'a> Loader<'a> {
             client,
             max_item_bytes,
             claim,
-            attempt: None,
+            fence: None,
             buffered: BTreeMap::new(),
             written: 0,
             if_absent: false,
@@ -443,8 +442,8 @@ impl<'a> Loader<'a> {
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
         let mut first = self.claim.clone();
-        if let Some(attempt) = self.attempt {
-            encode(&attempt.step(), &mut first);
+        if let Some(fence) = &self.fence {
+            encode(fence, &mut first);
         }
         let load = if first.is_empty() { load } else { &[&first, load].concat() };
         self.client.load(Some(key), load, None).map(drop)

@@ -2,6 +2,7 @@
 
 use super::archive::ArchiveIndex;
 use super::destination::Contents;
+use super::groups::Attempt;
 use super::libraries;
 use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection};
@@ -158,6 +159,8 @@ pub enum Action<'a> {
 /// How a [`Sink`] writes.
 pub struct Writer<'a> {
     pub loader: Loader<'a>,
+    /// Set if the cluster awaits a restore.
+    pub attempt: Option<Attempt>,
     pub library_policy: RestorePolicy,
     /// Is called with the contents of an archive, or of each group in a repository, before they are written.
     pub arrange: &'a dyn Fn(&Contents) -> Result<()>,
@@ -224,8 +227,8 @@ impl<'a> Sink<'a> {
         match &mut self.action {
             Action::Count => {}
             Action::Find(finder) => finder.add_edit(owner, &edit(RestorePolicy::Replace), None)?,
-            Action::Write(Writer { loader, library_policy, reject, .. }) => {
-                if let Some(attempt) = loader.attempt {
+            Action::Write(Writer { loader, attempt, library_policy, reject, .. }) => {
+                if let Some(attempt) = attempt {
                     attempt.check(loader.client)?;
                 }
                 if let Some(reason) = libraries::apply(loader.client, owner, edit(*library_policy), None)? {

@@ -193,7 +193,7 @@ impl<'a> Job<'a> {
     pub fn run(&mut self, mut plan: Plan<'_>, source: &mut dyn Source) -> Result<Restored> {
         let mut loader = Loader::new(self.client, &self.options.purpose(&source.describe()))?;
         let attempt = self.prepare(&mut plan).map_err(|error| error.context("no keys were restored"))?;
-        loader.attempt = attempt;
+        loader.fence = attempt.map(|attempt| Box::new(attempt.step()));
         // Nobody else writes to a cluster that awaits a restore.
         loader.if_absent = self.options.if_absent || !plan.consent.keys && attempt.is_none();
         let library_policy = if self.options.if_absent {
@@ -204,7 +204,7 @@ impl<'a> Job<'a> {
             RestorePolicy::Append
         };
         let arrange = |contents: &Contents| self.arrange(&plan, contents);
-        let writer = Writer { loader, library_policy, arrange: &arrange, reject: report_rejection };
+        let writer = Writer { loader, attempt, library_policy, arrange: &arrange, reject: report_rejection };
         let mut sink = Sink::new(&self.options, Action::Write(writer));
         let read = source.read(&mut sink);
         let (restored, _) = sink.finish(read)?;
