@@ -76,14 +76,24 @@ fn serve(mut client: &TcpStream, server_port: u16, state: &Mutex<State>, fault: 
     server.set_nodelay(true)?;
     server.write_all((head.join("\r\n") + "\r\nconnection: close\r\n\r\n").as_bytes())?;
     server.write_all(&body)?;
-    let mut response = Vec::new();
-    server.read_to_end(&mut response)?;
+    let mut response = read_response(&server)?;
     match fault {
         4 => response.clear(),
         5 => response.truncate(response.len().saturating_sub(10)),
         _ => {}
     }
     client.write_all(&response)
+}
+
+/// Does not wait for the end of the connection, which SeaweedFS sometimes leaves open for minutes.
+fn read_response(server: &TcpStream) -> io::Result<Vec<u8>> {
+    let mut input = BufReader::new(server);
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") && input.read_line(&mut head)? > 0 {}
+    let length = head.lines().find_map(|line| line.strip_prefix("Content-Length: ")?.parse().ok());
+    let mut response = head.into_bytes();
+    input.take(length.unwrap_or(u64::MAX)).read_to_end(&mut response)?;
+    Ok(response)
 }
 
 fn reject(mut client: &TcpStream, status: u16, code: &str) -> io::Result<()> {
