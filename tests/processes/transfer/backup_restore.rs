@@ -282,7 +282,8 @@ fn key_that_cannot_be_restored_is_left_as_it_was() {
     let target = Cluster::start_with(&["--max-value", "4000"]);
     let keys = ["string", "list", "hash", "stream", "large"];
     keys.iter().for_each(|key| drop(target.server.put(key, "old")));
-    let stderr = target.env.run_with_input(&target.server, &["restore"], &archive).assert_exit(4).stderr;
+    let stderr =
+        target.env.run_with_input(&target.server, &["restore", "--yes"], &archive).assert_exit(4).stderr;
     assert!(stderr.contains("rejected 5 keys"), "{stderr}");
     keys.iter().for_each(|key| target.server.assert_value(key, "old"));
     let replies = Redis::connect(target.server.port).unwrap().pipeline(&["LLEN good", "DBSIZE"]);
