@@ -191,7 +191,7 @@ test-overwrite: setup
 	    $(CHECKED_TEST) --test torture overwrite:: -- --ignored --nocapture
 
 fuzz: setup
-	@scripts/fuzz '$(FUZZ_SECONDS)' $(TARGETS)
+	@SANITIZE='$(SANITIZE)' scripts/fuzz '$(FUZZ_SECONDS)' $(TARGETS)
 
 redis-tests: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/redis-tests

@@ -1,5 +1,7 @@
 //! Runs arbitrary text as a script, in the way that a leader does: it is compiled in a child process, loaded into the
 //! virtual machine, and may call commands. Nothing may crash this process or cause an internal error.
+//!
+//! What follows the first tab is `ARGV[2]`, so that the input of a decoder can change without breaking the script.
 #![no_main]
 
 use catstore::internals::access::{Caller, Tenant};
@@ -19,14 +21,20 @@ static STATE: LazyLock<Arc<dyn State>> = LazyLock::new(|| {
     catstore::internals::store::doubles::SimDisk::new(1, Default::default(), &rows).open().1.live()
 });
 
-fn run(script: Script) {
+fn run(script: Script, data: &[u8]) {
     let mut config = kv::Config::default();
     config.scripts =
         ScriptConfig { handler: Some(execute_script_call), real_time: true, isolates_compiler: true };
-    config.long = kv::Limits { time_us: 100_000, ..config.strict };
+    // Most scripts get little memory, and not all the same, so that it runs out in many different places.
+    let script_bytes = match script.size() as u64 % 16 {
+        0 => config.strict.script_bytes,
+        share => share * (48 << 10),
+    };
+    config.long = kv::Limits { time_us: 100_000, script_bytes, ..config.strict };
     let mut keyspace = Keyspace::load(&**STATE, &config).unwrap();
     let view = STATE.view().unwrap();
-    let command = ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into()], false);
+    let command =
+        ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into(), data.to_vec().into()], false);
     let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
     let time = GroupTime { clock: 1, wall_offset: 0 };
     let context = BatchContext::at(1, time);
@@ -43,9 +51,10 @@ fuzz_target!(
         }
         assert_eq!(Script::new(b"return 1").unwrap().compile(Tenant::ADMIN).unwrap(), None, "the compiler must work");
     },
-    |source: &[u8]| {
-        if let Ok(script) = Script::new(source) {
-            run(script);
+    |input: &[u8]| {
+        let mut parts = input.splitn(2, |byte| *byte == b'\t');
+        if let Ok(script) = Script::new(parts.next().unwrap_or_default()) {
+            run(script, parts.next().unwrap_or_default());
         }
     }
 );

@@ -25,8 +25,12 @@ use std::{env, fs, panic, thread};
 pub const COMPILER_SUBCOMMAND: &str = "script-compiler";
 
 /// The limit on a child's writable memory, including its stack. The address space is not limited, because
-/// allocators reserve much more of it than they use.
-const MEMORY_BYTES: u64 = 96 << 20;
+/// allocators reserve much more of it than they use. Under `scripts/fuzz`, AddressSanitizer maps terabytes as writable.
+const MEMORY_BYTES: u64 = if cfg!(feature = "internals") && option_env!("CATSTORE_SANITIZED").is_some() {
+    1 << 60
+} else {
+    96 << 20
+};
 const MAX_FRAME_BYTES: usize = MAX_BYTECODE_BYTES + 1;
 /// The last byte of a response.
 const BYTECODE: u8 = 0;
