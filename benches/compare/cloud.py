@@ -13,13 +13,14 @@ import select
 import socket
 import struct
 import time
+from array import array
 from dataclasses import dataclass
 from pathlib import Path
 
 from . import resp
 from .servers import Catstore, Dataset, Etcd, Redis8
 from .system import ROOT, Failure, Process, free_port, run
-from .workloads import Run, Workload, grpc_request, percentile
+from .workloads import Run, Workload, grpc_request
 
 SYNC_US, ROUND_TRIP_US = 1500, 1000
 # What a failover can lose, by server.
@@ -30,6 +31,10 @@ LOSSES = {
     "etcd": "nothing",
 }
 NUDGE_SECONDS = 0.001
+# A run at a fixed rate ends early once a write is this late, because a backlog says nothing more as it grows.
+MAX_BACKLOG_SECONDS = 5
+# The number of intervals that a steady run is divided into for its plot.
+INTERVALS = 120
 
 
 @functools.cache
@@ -55,6 +60,10 @@ class InCloud:
         self.helpers.append(proxy)
         proxy.start()
         return far
+
+    def leader(self):
+        """Returns the `Process` that accepts writes."""
+        return self.processes[self.ports.index(self.port)]
 
 
 class CloudCatstore(InCloud, Catstore):
@@ -84,6 +93,9 @@ class CloudRedis(InCloud, Redis8):
             primary = "--replicaof", "127.0.0.1", self.peer_port(self.port)
             self.spawn([*self.command(port, self.directory / str(port)), *primary])
         self.wait_until("the replicas are online", lambda: resp.call(self.port, "INFO").count(b"state=online") == 2)
+
+    def leader(self):
+        return self.processes[0]
 
 
 class RedisConnection:
@@ -171,12 +183,18 @@ class Nudger:
                 connection.recv(4096, socket.MSG_DONTWAIT)
 
 
+def _distribution(latencies):
+    ordered = sorted(latencies)
+    shares = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999, "max_ms": 1}
+    return {field: ordered[math.ceil(len(ordered) * share) - 1] * 1000 for field, share in shares.items()}
+
+
 @dataclass(frozen=True)
 class Writes(Workload):
     """Writes random keys through a pool of connections, each of which has one request at a time.
 
-    With a `rate`, requests arrive at random (a Poisson process), and their latency includes the wait for a connection.
-    Otherwise, a connection is used again as soon as it is free.
+    With a `rate`, requests arrive at random (a Poisson process). Their latency counts from when they were due, so a
+    stall shows in every request that it delays. Otherwise, a connection is used again as soon as it is free.
     """
 
     data: Dataset
@@ -184,6 +202,31 @@ class Writes(Workload):
     rate: int = None
 
     def run(self, server, count):
+        return self._send(server, count)[0]
+
+    def hold(self, server, seconds):
+        """Holds the rate for about `seconds`, and returns one sample.
+
+        Its `timeline` has the start and the latencies of each interval. `behind_after` is the number of seconds after
+        which the run ended early, if it did.
+        """
+        count, leader = round(self.rate * seconds), server.leader()
+        cpu = leader.children_cpu_seconds()
+        outcome, starts, latencies = self._send(server, count)
+        cpu = leader.children_cpu_seconds() - cpu
+        intervals, width = collections.defaultdict(list), seconds / INTERVALS
+        for start, latency in zip(starts, latencies):
+            intervals[min(start // width, INTERVALS - 1) * width].append(latency)
+        return {
+            **({"behind_after": outcome.seconds} if outcome.requests < count else {}),
+            **_distribution(latencies),
+            "cpu_us": cpu / outcome.requests * 1e6,
+            "generator_cpu": outcome.generator_cpu_seconds / outcome.seconds,
+            "timeline": [{"second": second, **_distribution(intervals[second])} for second in sorted(intervals)],
+        }
+
+    def _send(self, server, count):
+        """Returns a `Run`, the time of each request since the start, and its latency, both in seconds."""
         port, waits = server.port, getattr(server, "waits", False)
         is_etcd = isinstance(server, Etcd)
         before = server.successes(port, "Put") if is_etcd else 0
@@ -192,26 +235,30 @@ class Writes(Workload):
                 (_connect(stack, port), GrpcConnection() if is_etcd else RedisConnection(waits))
                 for _ in range(self.connections)
             ]
+            poller = stack.enter_context(select.epoll())
             started, cpu = time.perf_counter(), time.process_time()
-            latencies = self._drive(stack.enter_context(select.epoll()), pool, count, waits and Nudger(stack, port))
+            starts, latencies = self._drive(poller, pool, count, waits and Nudger(stack, port))
             seconds, cpu = time.perf_counter() - started, time.process_time() - cpu
-        if is_etcd and server.successes(port, "Put") - before != count:
+        if is_etcd and server.successes(port, "Put") - before != len(latencies):
             raise Failure("some gRPC requests failed")
-        return Run(count, seconds, percentile(latencies, 99) * 1000, cpu, percentile(latencies, 50) * 1000)
+        figures = _distribution(latencies)
+        return Run(len(latencies), seconds, figures["p99_ms"], cpu, figures["p50_ms"]), starts, latencies
 
     def _drive(self, poller, pool, count, nudger):
-        clock, value, latencies = time.perf_counter, random.randbytes(self.data.size), []
+        # Unlike lists, arrays do not make the garbage collector pause the generator.
+        clock, starts, latencies = time.perf_counter, array("d"), array("d")
         for connection, protocol in pool:
             connection.sendall(protocol.greeting())
             poller.register(connection, select.EPOLLIN)
         by_descriptor = {client[0].fileno(): client for client in pool}
         idle, sent_at, unsent = collections.deque(by_descriptor), {}, count
-        due = last_event = last_progress = clock()
-        while len(latencies) < count:
+        started = due = last_event = last_progress = clock()
+        while unsent or sent_at:
             while unsent and idle and due <= clock():
                 connection, protocol = by_descriptor[idle[0]]
                 sent_at[idle.popleft()] = due if self.rate else clock()
-                connection.sendall(protocol.request(self.data.key(random.randrange(self.data.keys)), value))
+                key = self.data.key(random.randrange(self.data.keys))
+                connection.sendall(protocol.request(key, random.randbytes(self.data.size)))
                 unsent, last_event = unsent - 1, clock()
                 due += random.expovariate(self.rate) if self.rate else 0
             if nudger and clock() >= last_event + NUDGE_SECONDS:
@@ -219,8 +266,8 @@ class Writes(Workload):
                 last_event = clock()
             wake = min(due if unsent and idle else math.inf, last_event + (NUDGE_SECONDS if nudger else 1))
             # The timeout of epoll has a resolution of one millisecond.
-            select.select([poller], [], [], max(0, wake - clock()))
-            for descriptor, _ in poller.poll(0):
+            readable, _, _ = select.select([poller], [], [], max(0, wake - clock()))
+            for descriptor, _ in poller.poll(0) if readable else ():
                 connection, protocol = by_descriptor[descriptor]
                 if not (data := connection.recv(16384)):
                     raise Failure("the server has closed a connection")
@@ -229,8 +276,11 @@ class Writes(Workload):
                     connection.sendall(response)
                 if replies:
                     last_progress = clock()
+                    starts.append(sent_at[descriptor] - started)
                     latencies.append(last_progress - sent_at.pop(descriptor))
                     idle.append(descriptor)
+            if self.rate and last_progress > due + MAX_BACKLOG_SECONDS:
+                unsent = 0
             if clock() > last_progress + resp.TIMEOUT_SECONDS:
                 raise Failure(f"no reply in {resp.TIMEOUT_SECONDS} s")
-        return latencies
+        return starts, latencies

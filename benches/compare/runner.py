@@ -7,6 +7,7 @@ import json
 import os
 import platform
 import re
+import shutil
 import statistics
 import sys
 import tempfile
@@ -29,6 +30,9 @@ class Settings:
     data_to_memory_ratio: float = 10
     file_size: int = GIB
     footprint_keys: int = 500_000
+    steady_seconds: float = 600
+    # Three replicas of the slowest peer, their proxies and the generator have to fit on the machine.
+    steady_rate: int = min(5000, 500 * CPUS)
     key_counts: tuple = (100_000, 1_000_000, 10_000_000, 30_000_000)
     group_counts: tuple = (1, 2, 4, 8)
     # Together, eight workers may use half of the CPUs. The rest is left for the load generators.
@@ -43,6 +47,7 @@ QUICK = Settings(
     data_to_memory_ratio=0.05,
     file_size=8 * MIB,
     footprint_keys=5000,
+    steady_seconds=3,
     key_counts=(1000, 10_000, 30_000),
     group_counts=(1, 2),
 )
@@ -92,19 +97,29 @@ class Runner(contextlib.ExitStack):
         self._results["servers"][server.label] = {"version": version, "options": server.options}
         return server
 
+    @contextlib.contextmanager
+    def running(self, kind, **options):
+        """Like `start`, but stops the server and removes its data when the context exits."""
+        server = self.start(kind, **options)
+        try:
+            yield server
+        finally:
+            server.stop()
+            shutil.rmtree(server.directory, ignore_errors=True)
+
     def load(self, servers, data):
         for server in servers:
             server.load(data)
             server.settle(timeout=10)
 
-    def rounds(self, title, cause, measurements):
-        """Runs each measurement once per round and saves the samples.
+    def rounds(self, title, cause, measurements, count=None):
+        """Runs each measurement once per round and saves the samples. `count` overrides the number of rounds.
 
         `measurements` maps column names to functions. `cause` names the entry in explanations.md that applies if
         catstore loses. If a measurement fails, its error is recorded and it is skipped in the remaining rounds.
         """
         columns, samples = list(measurements), {column: [] for column in measurements}
-        for number in range(self.settings.rounds):
+        for number in range(count or self.settings.rounds):
             # Rotate the order, so that no server always runs first.
             offset = number % len(columns)
             for column in columns[offset:] + columns[:offset]:

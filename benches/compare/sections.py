@@ -51,6 +51,18 @@ def cloud(runner):
         runner.compare(title, "zones", _same(writes, servers), duration=2)
 
 
+def steady(runner):
+    """Ten minutes of writes at a fixed rate in three zones, for one durable server after the other."""
+    runner.use_memory_as_disk()
+    rate, seconds = runner.settings.steady_rate, runner.settings.steady_seconds
+    # With ten times as many keys as writes, 95% of the writes create a key.
+    writes = Writes(Dataset(round(10 * rate * seconds), 100), 100, rate)
+    for kind in CloudCatstore, functools.partial(CloudRedis, waits=True), CloudEtcd:
+        with runner.running(kind) as server:
+            writes.run(server, round(3 * rate * runner.settings.seconds))  # The warm-up.
+            runner.rounds("Steady writes", "stalls", {server.name: lambda: writes.hold(server, seconds)}, count=1)
+
+
 def strings(runner):
     """GET and SET by value size, INCR, and pipelines."""
     servers, etcd, keys = _start_redis_servers(runner), runner.start(Etcd), runner.settings.keys
@@ -279,5 +291,6 @@ def groups(runner):
         runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
-COMPARISON = [cloud, strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
+COMPARISON = [cloud, steady]
+COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]

@@ -72,11 +72,14 @@ class Server:
         try:
             self.start()
         except BaseException:
-            self.__exit__()
+            self.stop()
             raise
         return self
 
     def __exit__(self, *_):
+        self.stop()
+
+    def stop(self):
         for process in self.processes + self.helpers:
             process.kill()
 

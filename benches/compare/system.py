@@ -83,9 +83,14 @@ def _cpu_ticks(pid):
     # Fields 14 to 17 are the user and system time of the process and of its reaped children; see proc(5).
     ticks = sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
     # Redis forks from its main thread to rewrite its log. None of the other servers forks.
-    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-        ticks += sum(map(_cpu_ticks, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
-    return ticks
+    return ticks + _children_cpu_ticks(pid)
+
+
+def _children_cpu_ticks(pid):
+    try:
+        return sum(map(_cpu_ticks, Path(f"/proc/{pid}/task/{pid}/children").read_text().split()))
+    except (FileNotFoundError, ProcessLookupError):
+        return 0
 
 
 class Process:
@@ -123,6 +128,10 @@ class Process:
     def cpu_seconds(self):
         """Returns the CPU time of the process and its children."""
         return _cpu_ticks(self.pid) * TICK_SECONDS
+
+    def children_cpu_seconds(self):
+        """Returns the CPU time of the running children, which is that of the server if the process is its wrapper."""
+        return _children_cpu_ticks(self.pid) * TICK_SECONDS
 
     def memory_bytes(self):
         """Returns the resident memory that the kernel cannot reclaim, which excludes cached and mapped files."""
