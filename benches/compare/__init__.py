@@ -4,6 +4,8 @@
     runner.py        interleaved rounds, and the JSON files that hold their results
     workloads.py     load generators, and the checks that their requests succeeded
     servers.py       the configuration and lifecycle of each server
+    cloud.py         three replicas in simulated zones, and writes at a fixed rate
+    backups.py       how each server is backed up and restored
     resp.py          a minimal Redis protocol client
     system.py        processes, cgroups and resource usage
     results.py       medians of the saved results

@@ -33,6 +33,7 @@ class Settings:
     steady_seconds: float = 600
     # Three replicas of the slowest peer, their proxies and the generator have to fit on the machine.
     steady_rate: int = min(5000, 500 * CPUS)
+    restore_keys: int = 10_000_000
     key_counts: tuple = (100_000, 1_000_000, 10_000_000, 30_000_000)
     group_counts: tuple = (1, 2, 4, 8)
     # Together, eight workers may use half of the CPUs. The rest is left for the load generators.
@@ -48,6 +49,7 @@ QUICK = Settings(
     file_size=8 * MIB,
     footprint_keys=5000,
     steady_seconds=3,
+    restore_keys=20_000,
     key_counts=(1000, 10_000, 30_000),
     group_counts=(1, 2),
 )

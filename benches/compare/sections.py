@@ -9,6 +9,7 @@ import time
 from dataclasses import replace
 
 from . import resp
+from .backups import RestorableCatstore, RestorableKvrocks, RestorableRedis
 from .cloud import CloudCatstore, CloudEtcd, CloudRedis, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
@@ -248,6 +249,30 @@ def footprint(runner):
     runner.rounds("Restart time", "restart", restarts)
 
 
+def _restore(runner, kind, data):
+    backup = runner.directory / f"{kind.name} backup"
+    sample = [data.key(number) for number in (0, data.keys - 1, *random.choices(range(data.keys), k=1000))]
+    with runner.running(kind) as source:
+        source.load(data)
+        values = resp.call(source.port, "MGET", *sample)
+        source.back_up(backup)
+    os.sync()
+    started = time.monotonic()
+    with runner.running(kind, backup=backup) as target:
+        seconds = time.monotonic() - started
+        if not all(values) or resp.call(target.port, "MGET", *sample) != values:
+            raise Failure("the restored values differ from those that were loaded")
+    run("rm", "-r", backup)
+    return {"seconds": seconds}
+
+
+def restore(runner):
+    """The time until a new server serves ten million keys from a backup."""
+    data = Dataset(runner.settings.restore_keys, 100)
+    for kind in RestorableCatstore, RestorableRedis, RestorableKvrocks:
+        runner.rounds("Restore time", "restore", {kind.name: lambda: _restore(runner, kind, data)}, count=1)
+
+
 def keys(runner):
     """A single worker with a data set that grows to 30 million keys, with a full and an empty page cache."""
     catstore, loaded = runner.start(Catstore), 0
@@ -291,6 +316,6 @@ def groups(runner):
         runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
-COMPARISON = [cloud, steady]
+COMPARISON = [cloud, steady, restore]
 COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]

@@ -59,9 +59,9 @@ def run_all(commands, timeout=300):
         return outputs
 
 
-def run(*command):
+def run(*command, **options):
     """Runs a command and returns its standard output."""
-    return run_all([command])[0]
+    return run_all([command], **options)[0]
 
 
 def proc_field(path, name):
