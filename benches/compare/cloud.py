@@ -77,13 +77,17 @@ class CloudEtcd(InCloud, Etcd):
 
 
 class CloudRedis(InCloud, Redis8):
-    """A primary with two replicas. If `waits` is set, each write waits until it is synced there and on one replica."""
+    """A primary with two replicas, in one of three modes.
 
-    def __init__(self, directory, waits):
+    `usual` syncs once a second, and `always` before each reply. With `WAITAOF`, `Writes` also waits for a replica.
+    """
+
+    def __init__(self, directory, mode):
         super().__init__(directory)
-        self.waits = waits
-        self.name = self.label = "Redis, WAITAOF" if waits else "Redis, usual"
-        self.options = self.options.replace("always", "always" if waits else "everysec")
+        self.waits = mode == "WAITAOF"
+        self.name = self.label = f"Redis, {mode}"
+        if mode == "usual":
+            self.options = self.options.replace("always", "everysec")
 
     def start(self):
         super().start()

@@ -45,11 +45,18 @@ def cloud(runner):
     """Writes to three replicas, with the delays of network disks and availability zones."""
     runner.use_memory_as_disk()
     servers = [runner.start(CloudCatstore), runner.start(CloudEtcd)]
-    servers += [runner.start(CloudRedis, waits=waits) for waits in (True, False)]
+    servers += [runner.start(CloudRedis, mode=mode) for mode in ("WAITAOF", "usual")]
     data = Dataset(runner.settings.keys, 100)
     loads = {"1 client": Writes(data, 1), "2,000 a second": Writes(data, 100, 2000), "50 clients": Writes(data, 50)}
     for title, writes in loads.items():
         runner.compare(title, "zones", _same(writes, servers), duration=2)
+
+
+def cloud_jobs(runner):
+    """Adding and processing jobs with BullMQ in three zones. BullMQ does not send WAITAOF."""
+    runner.use_memory_as_disk()
+    servers = [runner.start(CloudCatstore), *(runner.start(CloudRedis, mode=mode) for mode in ("always", "usual"))]
+    runner.compare("BullMQ, jobs/s", "zone-jobs", _same(BullMQ(), servers), duration=5)
 
 
 def steady(runner):
@@ -58,7 +65,7 @@ def steady(runner):
     rate, seconds = runner.settings.steady_rate, runner.settings.steady_seconds
     # With ten times as many keys as writes, 95% of the writes create a key.
     writes = Writes(Dataset(round(10 * rate * seconds), 100), 100, rate)
-    for kind in CloudCatstore, functools.partial(CloudRedis, waits=True), CloudEtcd:
+    for kind in CloudCatstore, functools.partial(CloudRedis, mode="WAITAOF"), CloudEtcd:
         with runner.running(kind) as server:
             writes.run(server, round(3 * rate * runner.settings.seconds))  # The warm-up.
             runner.rounds("Steady writes", "stalls", {server.name: lambda: writes.hold(server, seconds)}, count=1)
@@ -165,8 +172,8 @@ def leaderboard(runner):
 
 def bullmq(runner):
     """Adding and processing jobs with BullMQ."""
-    servers, jobs = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS)], runner.settings.keys // 5
-    runner.compare("BullMQ, jobs/s", "scripts", _same(BullMQ(jobs), servers))
+    servers = [runner.start(kind) for kind in (Catstore, *REDIS_SERVERS)]
+    runner.compare("BullMQ, jobs/s", "scripts", _same(BullMQ(), servers), duration=5)
 
 
 def mixed(runner):
@@ -316,6 +323,6 @@ def groups(runner):
         runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
-COMPARISON = [cloud, steady, restore]
+COMPARISON = [cloud, cloud_jobs, steady, restore]
 COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]

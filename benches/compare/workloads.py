@@ -299,13 +299,10 @@ class JobQueue(Scripted):
         return [script(client) for client in range(self.connections)]
 
 
-@dataclass(frozen=True)
 class BullMQ(Workload):
-    """Adds a fixed number of jobs, and then processes them, both with a concurrency of 50."""
-
-    jobs: int
+    """Adds jobs, and then processes them, both with a concurrency of 50."""
 
     def run(self, server, count):
         script, cpu = Path(__file__).with_name("bullmq.cjs"), _children_cpu_seconds()
-        seconds, p99_ms = map(float, run("node", script, server.port, self.jobs, self.connections).split())
-        return Run(self.jobs, seconds, p99_ms, _children_cpu_seconds() - cpu)
+        seconds, p99_ms = map(float, run("node", script, server.port, count, self.connections).split())
+        return Run(count, seconds, p99_ms, _children_cpu_seconds() - cpu)
