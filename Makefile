@@ -76,9 +76,9 @@ help:
 	@echo
 	@echo 'Benchmarks:'
 	@echo '  make bench              Compare with Redis, Valkey, Kvrocks and etcd, and update docs/performance.md'
-	@echo '                          (about 30 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
+	@echo '                          (about 70 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
 	@echo '  make bench-scale        Add results for 30 million keys and 8 groups'
-	@echo '  make bench-report       Rewrite docs/performance.md from the results in target/bench'
+	@echo '  make bench-report       Rewrite the chapters of docs/performance.md that have results in target/bench'
 
 setup:
 	@scripts/setup

@@ -2,7 +2,7 @@
 
 import matplotlib
 from matplotlib.figure import Figure as Canvas
-from matplotlib.ticker import EngFormatter, NullLocator
+from matplotlib.ticker import EngFormatter, LogLocator, NullLocator
 
 from .cloud import LOSSES, ROUND_TRIP_US, SYNC_US
 from .results import number
@@ -53,6 +53,26 @@ def _cloud(results):
         axes.spines[:].set_visible(False)
     delays = f"{SYNC_US / 1000:g} ms per sync, {ROUND_TRIP_US / 1000:g} ms between replicas"
     canvas.suptitle(f"Three replicas ({delays}), and what a failover can lose")
+    return canvas
+
+
+def _steady(results):
+    case = results.case("steady", "Steady writes")
+    servers = [server for server in case.columns if not case.failed(server)]
+    if not servers:
+        return None
+    canvas = Canvas(figsize=(9, 3), layout="constrained")
+    panels = canvas.subplots(1, 3, sharey=True)
+    for axes, (field, title) in zip(panels, {"p50_ms": "Median", "p99_ms": "p99", "max_ms": "Maximum"}.items()):
+        for server in servers:
+            timeline = case.samples[server][0]["timeline"]
+            minutes, latencies = zip(*((interval["second"] / 60, interval[field]) for interval in timeline))
+            axes.plot(minutes, latencies, color=CLOUD_COLORS[server], linewidth=1, label=server)
+        axes.set_title(f"{title} (ms)", loc="left", fontweight="bold")
+        axes.set(xlabel="Minutes", yscale="log")
+        axes.yaxis.set(major_locator=LogLocator(subs=(1, 2, 5)), minor_locator=NullLocator(), major_formatter="{x:g}")
+        axes.grid(axis="y", color="#e5e5e5")
+    canvas.legend(*panels[0].get_legend_handles_labels(), loc="outside upper center", ncols=len(servers))
     return canvas
 
 
@@ -131,6 +151,7 @@ def _scale(results):
 
 PLOTS = {
     "cloud": (_cloud, "Write latency and throughput of catstore, Redis and etcd with three replicas"),
+    "steady": (_steady, "Write latency over time"),
     "curves": (_curves, "GET and SET throughput by value size and by number of connections"),
     "scale": (_scale, "Throughput and memory by number of keys, and throughput by number of groups"),
 }

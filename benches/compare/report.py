@@ -1,6 +1,9 @@
-"""Fills in the placeholders of page.md, which have the form `{{name}}`."""
+"""Fills in the placeholders of page.md, which have the form `{{name}}`.
 
-import functools
+A chapter is rewritten if all of its sections have results. Otherwise its text, its plot and its losses stay as they are
+in docs/performance.md.
+"""
+
 import math
 import re
 import sys
@@ -9,29 +12,40 @@ from pathlib import Path
 from . import cloud, plots
 from .results import Results, number
 from .runner import Settings, log
-from .sections import COMPARISON, SCALE
-from .system import GIB, MIB
+from .system import GIB, MIB, ROOT
 
 TEMPLATES = Path(__file__).parent
-THROUGHPUT_SECTIONS = "strings", "connections", "replicas", "collections", "leaderboard", "bullmq", "mixed"
+# The headings in page.md, and the sections that they report.
+CHAPTERS = {
+    "Three replicas in three zones": ["cloud"],
+    "Jobs in three zones": ["cloud_jobs"],
+    "A steady run": ["steady"],
+    "Strings on one machine": ["strings", "connections", "replicas", "mixed"],
+    "Collections and scripts": ["collections", "leaderboard", "bullmq"],
+    "Data larger than memory": ["disk", "files"],
+    "Memory and restart time": ["footprint"],
+    "Restoring a backup": ["restore"],
+    "Scale": ["keys", "groups"],
+}
+# Cases that are in a plot, or resemble another row. They still count as losses.
+UNLISTED = re.compile(r"KiB|connection|^(GET .* replicas|INCR|YCSB A|HGET|ZRANGEBYSCORE|SADD|PFADD|ZADD$|ZADD with)")
+LATENCIES = {"p50_ms": "median", "p99_ms": "p99", "p999_ms": "p99.9", "max_ms": "maximum"}
 REDIS_PEERS = "Redis 7", "Redis 8", "Valkey"
-DURABLE_PEERS = *REDIS_PEERS, "Redis, WAITAOF", "Kvrocks", "etcd", "cp"
+DURABLE_PEERS = *REDIS_PEERS, "Redis, WAITAOF", "Redis, always", "Kvrocks", "etcd", "cp"
 # Smaller differences are within the noise of a shared machine.
 THROUGHPUT_LOSS, COST_LOSS = 0.95, 1.5
 # If the single-threaded load generator uses more than this fraction of a CPU, it may be the bottleneck.
 GENERATOR_SATURATED = 0.9
 
 
-def _table(header, rows, target="bench", align="--:"):
-    if not rows:
-        return f"Not measured. Run `make {target}`."
-    lines = [header, ["---"] + [align] * (len(header) - 1), *rows]
+def _table(header, rows):
+    lines = [header, ["---"] + ["--:"] * (len(header) - 1), *rows]
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def _value(case, column, field, unit=1):
+def _value(case, column, field):
     figure = case.figure(column, field)
-    return number(figure.median / unit) if figure else "failed" if case.failed(column) else ""
+    return number(figure.median) if figure else "failed" if case.failed(column) else ""
 
 
 def _with_spread(case, column, field="rate"):
@@ -50,10 +64,6 @@ def _ratio(case, peer):
     return "" if ratio is None else f"**{ratio:.2f}**"
 
 
-def _pair(case, columns, field, unit=1):
-    return " / ".join(_value(case, column, field, unit) or "-" for column in columns)
-
-
 def _fastest_redis(case):
     return min(REDIS_PEERS, key=lambda peer: case.ratio(peer) or math.inf)
 
@@ -70,21 +80,34 @@ def _cloud_table(results):
     return _table([*header, "50 clients: writes/s"], rows)
 
 
-def _main_table(results):
+def _job_table(results):
+    case = results.case("cloud_jobs", "BullMQ, jobs/s")
+    rows = [[server, _throughput(case, server), _value(case, server, "p99_ms")] for server in case.columns]
+    return _table(["Server", "Jobs/s", "Adding a job: p99 (ms)"], rows)
+
+
+def _steady_table(results):
+    case, rows = results.case("steady", "Steady writes"), []
+    for server in case.columns:
+        behind = case.figure(server, "behind_after")
+        note = f" (fell behind; stopped after {behind.median:.0f} s)" if behind else ""
+        rows.append([server + note, *(_value(case, server, field) for field in (*LATENCIES, "cpu_us"))])
+    return _table(["Latency (ms)", *LATENCIES.values(), "Leader's CPU per write (µs)"], rows)
+
+
+def _throughput_table(results, chapter, others):
     rows = [
         [case.title, _throughput(case, "catstore"), _ratio(case, _fastest_redis(case))]
-        + [_throughput(case, peer) for peer in (_fastest_redis(case), "Kvrocks", "etcd")]
-        for case in results.cases(*THROUGHPUT_SECTIONS)
+        + [_throughput(case, peer) for peer in (_fastest_redis(case), *others)]
+        for case in results.cases(*CHAPTERS[chapter])
+        if not UNLISTED.search(case.title)
     ]
-    return _table(["Requests/s", "catstore", "Ratio to Redis", "Redis", "Kvrocks", "etcd"], rows)
+    return _table(["Requests/s", "catstore", "Ratio to Redis", "Redis", *others], rows)
 
 
-def _cost_table(results):
-    rows = [
-        [case.title, *(_pair(case, ["catstore", _fastest_redis(case)], field) for field in ("cpu_us", "p99_ms"))]
-        for case in results.headlines()
-    ]
-    return _table(["catstore / Redis", "Server CPU per request (µs)", "p99 latency (ms)"], rows)
+def _restore_table(results):
+    case = results.case("restore", "Restore time")
+    return _table(["", *case.columns], [["Seconds", *(_value(case, server, "seconds") for server in case.columns)]])
 
 
 def _disk_table(results):
@@ -106,41 +129,26 @@ def _file_table(results):
 def _footprint_table(results):
     sizes, restart = results.case("footprint", "Memory per key"), results.case("footprint", "Restart time")
     rows = [
-        [server, _value(sizes, server, "empty_memory", MIB), _value(sizes, server, "memory_per_key")]
-        + [_with_spread(restart, server, "seconds")]
+        [server, _value(sizes, server, "memory_per_key"), _with_spread(restart, server, "seconds")]
         for server in sizes.columns
     ]
-    return _table(["Server", "Memory when empty (MiB)", "Memory per key (bytes)", "Restart time (s)"], rows)
+    return _table(["Server", "Memory per key (bytes)", "Restart time (s)"], rows)
 
 
-def _key_table(results):
-    load, sizes, restart = (results.case("keys", title) for title in ("Load", "Memory per key", "Restart time"))
-    cases = [results.case("keys", name + suffix) for suffix in ("", ", cold") for name in ("GET", "SET")]
-    cells = {
-        "Load (keys/s)": lambda keys: _value(load, keys, "rate"),
-        **{f"{case.title} (requests/s)": functools.partial(_throughput, case) for case in cases},
-        "Memory (MiB)": lambda keys: _value(sizes, keys, "memory", MIB),
-        "Restart time (s)": lambda keys: _value(restart, keys, "seconds"),
-    }
-    rows = [[title, *map(cell, load.columns)] for title, cell in cells.items()] if load.columns else []
-    return _table(["Keys", *(f"{int(keys):,}" for keys in load.columns)], rows, "bench-scale")
-
-
-def _group_table(results):
-    cases = results.cases("groups")
-    counts = cases[0].columns if cases else []
-    rows = [[case.title, *(_value(case, count, "rate") for count in counts)] for case in cases]
-    header = [f"{count} group" + "s" * (count != "1") for count in counts]
-    return _table(["Requests/s", *header], rows, "bench-scale")
+def _restart_at_scale(results):
+    case = results.case("keys", "Restart time")
+    return ", ".join(f"{_value(case, keys, 'seconds')} s with {int(keys):,} keys" for keys in case.columns)
 
 
 def _losses_of(case):
     """Yields `(cause, how many times worse, description)` for each metric where a durable server beats catstore."""
-    title = case.title + ", in three zones" * (case.section == "cloud")
-    if case.failed("catstore"):
-        yield "failures", 0, title
-    for field in "rate", "memory_per_key", "seconds", "p99_ms":
-        cause = "latency" if field == "p99_ms" else case.cause
+    if case.failed("catstore") or case.figure("catstore", "behind_after"):
+        yield "failures", 0, case.title
+    # Only the steady run is long enough for the whole distribution, and has the same rate for all servers.
+    fields = [*LATENCIES, "cpu_us"] if case.section == "steady" else ["rate", "memory_per_key", "seconds", "p99_ms"]
+    for field in fields:
+        cause = "latency" if field in LATENCIES else case.cause
+        title = f"{case.title}, {LATENCIES[field]}" if field in LATENCIES else case.title
         ratios = {peer: ratio for peer in DURABLE_PEERS if (ratio := case.ratio(peer, field)) is not None}
         if not ratios:
             continue
@@ -151,8 +159,9 @@ def _losses_of(case):
             yield cause, ratios[peer], f"{title} ({number(ratios[peer])}x {peer})"
 
 
-def _losses(results):
-    cases = [case for case in results.cases(*results.sections) if case.cause]
+def _chapter_losses(results, chapter):
+    """Returns an item of a list, or nothing if the chapter has no losses."""
+    cases = [case for case in results.cases(*CHAPTERS[chapter]) if case.cause]
     losses = [loss for case in cases for loss in _losses_of(case)]
     parts = re.split(r"^## (\S+)\n", (TEMPLATES / "explanations.md").read_text(), flags=re.MULTILINE)
     explanations = dict(zip(parts[1::2], parts[2::2]))
@@ -161,23 +170,24 @@ def _losses(results):
     items = []
     for cause, explanation in explanations.items():
         if found := [loss for loss in losses if loss[0] == cause]:
-            text = "\n  ".join(explanation.strip().splitlines())
-            count = f"Worst of {len(found)} cases: " if len(found) > 1 else "One case: "
-            items.append(f"- {text}\n  {count}{max(found)[2]}.")
-    return "\n".join(items) or "None in this run."
+            items.append(f"  - {' '.join(explanation.split())} {max(found)[2]}.\n")
+    return f"- {chapter}\n{''.join(items)}" if items else ""
+
+
+def _losses(results, measured, previous):
+    kept = {item[1]: item[0] for item in re.finditer(r"^- (.+)\n(?:  .+\n)+", previous, flags=re.MULTILINE)}
+    items = [_chapter_losses(results, name) if name in measured else kept.get(name, "") for name in CHAPTERS]
+    return "".join(items).strip() or "None in this run."
 
 
 def _versions(results):
-    servers = {label: server for section in results.sections.values() for label, server in section["servers"].items()}
-    notes = {"Kvrocks": "`--rocksdb.write_options.sync yes --workers 16`"}
-    names = "catstore", *REDIS_PEERS, "Kvrocks", "etcd"
-    versions = [(name, servers[name]["version"]) for name in names if name in servers]
-    listed = [f"{name.rstrip(' 78')} {version}" + f" ({notes.get(name)})" * (name in notes) for name, version in versions]
-    return f"The versions are {', '.join(listed)}.\nTheir other options are in [servers.py](../benches/compare/servers.py)."
+    servers = results.sections.get("strings", {}).get("servers", {})
+    return ", ".join(f"{name.rstrip(' 78')} {server['version']}" for name, server in servers.items())
 
 
-def _distinct(results, field):
-    return " and ".join(sorted({section[field] for section in results.sections.values()}))
+def _origin(results, chapter):
+    sections = [results.sections[name] for name in CHAPTERS[chapter]]
+    return "; ".join(sorted({f"{section['date']}, {section['machine']}" for section in sections}))
 
 
 def _size(size):
@@ -192,43 +202,64 @@ def _placeholders(results):
     warning = "**These figures are from a smoke test and are not meaningful. Run `make bench` to replace them.**\n\n"
     return {
         "warning": warning if results.is_smoke_test else "",
-        "date": _distinct(results, "date"),
-        "machine": _distinct(results, "machine"),
         "rounds": str(settings("strings").rounds),
-        "seconds": f"{settings('strings').seconds:g}",
         "keys": f"{settings('strings').keys:,}",
         "memory_limit": _size(disk.memory_limit),
         "disk_data": _size(disk.memory_limit * disk.data_to_memory_ratio),
         "file_size": _size(settings("files").file_size),
         "footprint_keys": f"{settings('footprint').footprint_keys:,}",
         "worker_cpu_share": f"{settings('groups').worker_cpu_share:.1%}",
+        "steady_minutes": f"{settings('steady').steady_seconds / 60:g}",
+        "steady_rate": f"{settings('steady').steady_rate:,}",
+        "restore_keys": f"{settings('restore').restore_keys:,}",
         "sync_ms": f"{cloud.SYNC_US / 1000:g}",
         "round_trip_ms": f"{cloud.ROUND_TRIP_US / 1000:g}",
         "cloud_table": _cloud_table(results),
-        "main_table": _main_table(results),
-        "cost_table": _cost_table(results),
+        "job_table": _job_table(results),
+        "steady_table": _steady_table(results),
+        "string_table": _throughput_table(results, "Strings on one machine", ["Kvrocks", "etcd"]),
+        "collection_table": _throughput_table(results, "Collections and scripts", ["Kvrocks"]),
         "disk_table": _disk_table(results),
         "file_table": _file_table(results),
         "footprint_table": _footprint_table(results),
-        "key_table": _key_table(results),
-        "group_table": _group_table(results),
-        "losses": _losses(results),
+        "restore_table": _restore_table(results),
+        "restart_at_scale": _restart_at_scale(results),
         "versions": _versions(results),
     }
 
 
+def _chapters(page):
+    """Maps each heading to its chapter, which includes the heading."""
+    return {text.partition("\n")[0].lstrip("# "): text for text in re.split(r"^(?=## )", page, flags=re.MULTILINE)}
+
+
+def _measured_chapters(results_dir):
+    measured = []
+    for chapter, sections in CHAPTERS.items():
+        saved = Results(results_dir, sections).sections
+        if missing := [name for name in sections if name not in saved]:
+            log(f"keeping the chapter '{chapter}'; to replace it, run `make bench SECTIONS='{' '.join(missing)}'`")
+        else:
+            measured.append(chapter)
+    return measured
+
+
 def write(results_dir, output_dir):
     """Writes performance.md and its plots."""
-    names = [section.__name__ for section in COMPARISON + SCALE]
-    results = Results(results_dir, names)
-    if not results.sections:
-        sys.exit(f"bench: there are no results in {results_dir}; run `make bench`")
-    if missing := [name for name in names if name not in results.sections]:
-        log(f"warning: these sections have not been measured: {' '.join(missing)}")
+    measured = _measured_chapters(results_dir)
+    results = Results(results_dir, [name for chapter in measured for name in CHAPTERS[chapter]])
     if len({section["binary"]["modified"] for section in results.sections.values()}) > 1:
         log("warning: the sections were measured with different builds of catstore")
     output_dir.mkdir(parents=True, exist_ok=True)
     values = _placeholders(results) | {f"{name}_plot": text for name, text in plots.write(results, output_dir).items()}
-    page = re.sub(r"\{\{(\w+)\}\}", lambda match: values[match[1]], (TEMPLATES / "page.md").read_text())
+    previous = (ROOT / "docs/performance.md").read_text()
+    values["losses"] = _losses(results, measured, previous)
+    page = ""
+    for chapter, template in _chapters((TEMPLATES / "page.md").read_text()).items():
+        if chapter in measured:
+            values["origin"] = f"*{_origin(results, chapter)}.*"
+        elif chapter in CHAPTERS:
+            template = _chapters(previous).get(chapter, "")
+        page += re.sub(r"\{\{(\w+)\}\}", lambda match: values[match[1]], template)
     (output_dir / "performance.md").write_text(page)
     log(f"wrote {output_dir / 'performance.md'}")

@@ -4,14 +4,6 @@ import json
 import statistics
 from dataclasses import dataclass
 
-# The workloads in the table of CPU time and latency, as (section, case).
-HEADLINES = [
-    ("strings", "GET 100 B"),
-    ("strings", "SET 100 B"),
-    ("strings", "SET 100 B, pipelines of 16"),
-    ("bullmq", "BullMQ, jobs/s"),
-]
-
 
 @dataclass(frozen=True)
 class Figure:
@@ -73,9 +65,6 @@ class Results:
 
     def case(self, section, title):
         return next((case for case in self.cases(section) if case.title == title), Case(section, title))
-
-    def headlines(self):
-        return [case for case in (self.case(*name) for name in HEADLINES) if case.columns]
 
 
 def number(value):

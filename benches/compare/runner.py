@@ -79,9 +79,10 @@ class Runner(contextlib.ExitStack):
         self.directory = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=results_dir)))
         memory = proc_bytes("/proc/meminfo", "MemTotal") / GIB
         model = proc_field("/proc/cpuinfo", "model name") or platform.machine()
+        model = re.sub(r"\((R|TM)\)| Processor| CPU| @", "", model)
         self._results = {
             "date": datetime.date.today().isoformat(),
-            "machine": f"{CPUS} CPUs ({model}) and {memory:.0f} GiB of memory",
+            "machine": f"{CPUS} CPUs ({model}), {memory:.0f} GiB",
             "binary": {"path": CATSTORE, "modified": os.path.getmtime(CATSTORE)},
             "settings": asdict(settings),
             "servers": {},

@@ -68,7 +68,7 @@ def steady(runner):
     for kind in CloudCatstore, functools.partial(CloudRedis, mode="WAITAOF"), CloudEtcd:
         with runner.running(kind) as server:
             writes.run(server, round(3 * rate * runner.settings.seconds))  # The warm-up.
-            runner.rounds("Steady writes", "stalls", {server.name: lambda: writes.hold(server, seconds)}, count=1)
+            runner.rounds("Steady writes", "cpu", {server.name: lambda: writes.hold(server, seconds)}, count=1)
 
 
 def strings(runner):
@@ -128,10 +128,10 @@ def collections(runner):
     for server in servers:
         resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
     reads = {
-        "HGET": ("reads", ("HGET", "hash", number), len(value)),
-        "LRANGE of 100 elements": ("range-reads", ("LRANGE", "list", 0, 99), 100),
-        "ZRANGEBYSCORE of 10 members": ("range-reads", ("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
-        "GEOSEARCH of 10 members": ("range-reads", ("GEOSEARCH", "places", *nearest), 10),
+        "HGET": ("collection-reads", ("HGET", "hash", number), len(value)),
+        "LRANGE of 100 elements": ("collection-reads", ("LRANGE", "list", 0, 99), 100),
+        "ZRANGEBYSCORE of 10 members": ("collection-reads", ("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
+        "GEOSEARCH of 10 members": ("collection-reads", ("GEOSEARCH", "places", *nearest), 10),
     }
     for title, (cause, command, length) in reads.items():
         runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers))
@@ -146,7 +146,7 @@ def collections(runner):
         "EVAL with one INCR": ("EVAL", "return redis.call('INCR', KEYS[1])", 1, f"n:{number}"),
     }
     for title, command in writes.items():
-        cause = "small-writes" if command[0] == "EVAL" else "collection-writes"
+        cause = "scripts" if command[0] == "EVAL" else "collection-writes"
         runner.compare(title, cause, _same(RedisBenchmark(command, keys // 10), servers))
     pops = Pops(("RPOP", f"queue:{number}"), keys // 200, length=800)
     runner.compare("RPOP", "collection-writes", _same(pops, servers), before=pops.prepare)
@@ -165,7 +165,7 @@ def leaderboard(runner):
         server.settle(timeout=10)
     # Kvrocks scans the set to find a rank, which takes most of a second.
     rank = RedisBenchmark(("ZRANK", "board", number), count)
-    runner.compare("ZRANK among a million members", "reads", _same(rank, servers[:-1]))
+    runner.compare("ZRANK among a million members", "collection-reads", _same(rank, servers[:-1]))
     add = RedisBenchmark(("ZADD", "board", number, number), count)
     runner.compare("ZADD among a million members", "collection-writes", _same(add, servers))
 
