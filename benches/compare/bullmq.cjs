@@ -1,5 +1,6 @@
 // Usage: node bullmq.cjs PORT JOBS CONCURRENCY
-// Adds the jobs and then processes them. Prints the seconds taken, and the p99 latency of adding a job in milliseconds.
+// Adds the jobs and then processes them. Prints the seconds taken, the p99 latency of adding a job in milliseconds,
+// and the CPU seconds used.
 
 const { Queue, Worker } = require("../../target/bullmq/node_modules/bullmq");
 
@@ -10,6 +11,7 @@ async function main() {
   const queue = new Queue(`bench-${process.pid}`, { connection });
   await queue.waitUntilReady();
   const [started, latencies] = [performance.now(), []];
+  const cpu = process.cpuUsage();
   let added = 0;
   const produce = async () => {
     while (added++ < jobs) {
@@ -25,7 +27,8 @@ async function main() {
     worker.on("completed", () => ++completed === jobs && resolve()).on("error", reject);
   });
   latencies.sort((left, right) => left - right);
-  console.log((performance.now() - started) / 1000, latencies[Math.floor(jobs * 0.99)]);
+  const { user, system } = process.cpuUsage(cpu);
+  console.log((performance.now() - started) / 1000, latencies[Math.floor(jobs * 0.99)], (user + system) / 1e6);
   process.exit(0);
 }
 

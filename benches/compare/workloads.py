@@ -303,6 +303,5 @@ class BullMQ(Workload):
     """Adds jobs, and then processes them, both with a concurrency of 50."""
 
     def run(self, server, count):
-        script, cpu = Path(__file__).with_name("bullmq.cjs"), _children_cpu_seconds()
-        seconds, p99_ms = map(float, run("node", script, server.port, count, self.connections).split())
-        return Run(count, seconds, p99_ms, _children_cpu_seconds() - cpu)
+        output = run("node", Path(__file__).with_name("bullmq.cjs"), server.port, count, self.connections)
+        return Run(count, *map(float, output.split()))
