@@ -128,13 +128,13 @@ def collections(runner):
     for server in servers:
         resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
     reads = {
-        "HGET": ("collection-reads", ("HGET", "hash", number), len(value)),
-        "LRANGE of 100 elements": ("collection-reads", ("LRANGE", "list", 0, 99), 100),
-        "ZRANGEBYSCORE of 10 members": ("collection-reads", ("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
-        "GEOSEARCH of 10 members": ("collection-reads", ("GEOSEARCH", "places", *nearest), 10),
+        "HGET": (("HGET", "hash", number), len(value)),
+        "LRANGE of 100 elements": (("LRANGE", "list", 0, 99), 100),
+        "ZRANGEBYSCORE of 10 members": (("ZRANGEBYSCORE", "scores", number, "inf", "LIMIT", 0, 10), 10),
+        "GEOSEARCH of 10 members": (("GEOSEARCH", "places", *nearest), 10),
     }
-    for title, (cause, command, length) in reads.items():
-        runner.compare(title, cause, _same(RedisBenchmark(command, len(members) - 10, length), servers))
+    for title, (command, length) in reads.items():
+        runner.compare(title, "collection-reads", _same(RedisBenchmark(command, len(members) - 10, length), servers))
     # Kvrocks locks a key until its fsync completes, so writing to a single collection would be unfair to it.
     writes = {
         "HSET": ("HSET", f"hash:{number}", number, value),
