@@ -157,6 +157,8 @@ class Runner(contextlib.ExitStack):
 def _summary(samples):
     if "error" in samples[-1]:
         return "failed"
+    if "behind_after" in samples[-1]:
+        return "fell behind"
     field = next(iter(samples[0]))
     value = statistics.median(sample[field] for sample in samples)
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
