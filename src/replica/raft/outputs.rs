@@ -67,7 +67,7 @@ pub struct MemberConfig {
     pub history: HistoryLimits,
     /// The size at which the memtable is drained.
     pub memtable_bytes: usize,
-    /// Runs the task that drains the memtable.
+    /// Runs the tasks that drain the memtable and free its tables.
     pub spawn: SpawnFn,
     /// Whether to confirm leadership with a quorum even while the lease is valid.
     pub quorum_reads: bool,

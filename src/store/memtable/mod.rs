@@ -102,7 +102,7 @@ impl Memtable {
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
         let base = state.unpinned_view();
         let layers = Layers {
-            active: Arc::default(),
+            active: Arc::new(Table::new(spawn)),
             immutable: None,
             base,
             rotations: 0,

@@ -4,6 +4,7 @@
 //! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
 //! of the expiry rows does not sort the records.
 
+use super::SpawnFn;
 use crate::store::keys::RowKey;
 use crate::store::state::WriteBatch;
 use bytes::Bytes;
@@ -26,6 +27,8 @@ const ROW_OVERHEAD: usize = 96;
 /// Maximum number of old versions that a write frees in addition to as many as it makes, so that the end of a long
 /// read does not stall it.
 const MAX_EXTRA_FREED: usize = 1024;
+/// A table of this many bytes takes about a millisecond to free.
+const MIN_SIZE_TO_FREE_IN_BACKGROUND: usize = 1 << 20;
 
 struct Version {
     /// The batch that wrote this version, counted from 1.
@@ -143,7 +146,6 @@ fn partition_of(row: &[u8]) -> usize {
 }
 
 /// A table of rows. Reading it at a sequence number requires the result of [`Table::begin_read`].
-#[derive(Default)]
 pub(super) struct Table {
     rows: RwLock<Rows>,
     /// Must be locked before `rows`. [`Table::write`] never takes this lock.
@@ -152,14 +154,42 @@ pub(super) struct Table {
     readers: Mutex<Vec<Weak<Sequence>>>,
     /// Shared with the table's predecessors and successors, to count them.
     lineage: Arc<()>,
+    spawn: SpawnFn,
+}
+
+/// The last reference to a table belongs to a view, so it is dropped by a thread that clients are waiting for.
+impl Drop for Table {
+    fn drop(&mut self) {
+        if self.size() < MIN_SIZE_TO_FREE_IN_BACKGROUND {
+            return;
+        }
+        let rows = std::mem::take(self.rows.get_mut());
+        let index = std::mem::take(self.index.get_mut());
+        // The table counts as live until its memory is free.
+        let lineage = self.lineage.clone();
+        (self.spawn)(Box::new(move || drop((rows, index, lineage))));
+    }
 }
 
 impl Table {
+    /// Creates an empty table. `spawn` runs the task that frees it.
+    pub(super) fn new(spawn: SpawnFn) -> Table {
+        Table {
+            rows: RwLock::default(),
+            index: Mutex::default(),
+            readers: Mutex::default(),
+            lineage: Arc::default(),
+            spawn,
+        }
+    }
+
     /// Creates an empty table with enough capacity for the contents of this one.
     pub(super) fn successor(&self) -> Table {
-        let latest = HashMap::with_capacity_and_hasher(self.rows.read().latest.len(), Default::default());
-        let rows = RwLock::new(Rows { latest, ..Rows::default() });
-        Table { rows, lineage: self.lineage.clone(), ..Table::default() }
+        let rows = self.rows.read().latest.len();
+        let mut successor = Table::new(self.spawn);
+        successor.lineage = self.lineage.clone();
+        successor.rows.get_mut().latest.reserve(rows);
+        successor
     }
 
     /// Returns how many tables are in memory: this one, and those of its predecessors that are still referenced.

@@ -191,3 +191,23 @@ fn old_views_do_not_keep_a_full_table_each() {
     let kept: usize = views.iter().map(|view| view.layers.active.size()).sum();
     assert!(kept < 8 << 20, "{kept} bytes");
 }
+
+#[test]
+fn last_view_of_a_large_table_does_not_free_it() {
+    static TASKS: Mutex<Vec<Box<dyn FnOnce() + Send>>> = Mutex::new(Vec::new());
+    let memtable = Memtable::new(disk().open().1.live(), 4 << 20, |task| TASKS.lock().push(task));
+    let live_tables = || memtable.layers.read().active.live_tables();
+    memtable.write(&rows(&[("a", Some(&"x".repeat(2 << 20)))])).unwrap();
+    let view = memtable.view().unwrap();
+    let value = view.get_shared(b"a").unwrap().unwrap();
+    memtable.flush().unwrap();
+
+    drop(view);
+    assert!(!value.is_unique());
+    assert_eq!(live_tables(), 2);
+
+    let free = TASKS.lock().pop().unwrap();
+    free();
+    assert!(value.is_unique());
+    assert_eq!(live_tables(), 1);
+}
