@@ -154,6 +154,8 @@ pub(super) struct Table {
     readers: Mutex<Vec<Weak<Sequence>>>,
     /// Shared with the table's predecessors and successors, to count them.
     lineage: Arc<()>,
+    /// The number of rows that the previous table had when it was rotated.
+    predecessor_rows: usize,
     spawn: SpawnFn,
 }
 
@@ -179,16 +181,19 @@ impl Table {
             index: Mutex::default(),
             readers: Mutex::default(),
             lineage: Arc::default(),
+            predecessor_rows: 0,
             spawn,
         }
     }
 
-    /// Creates an empty table with enough capacity for the contents of this one.
+    /// Creates an empty table with enough capacity for the contents of this one or of its predecessor. Growing the hash map
+    /// stalls the writer, and a flush may have rotated this table long before it was full.
     pub(super) fn successor(&self) -> Table {
         let rows = self.rows.read().latest.len();
         let mut successor = Table::new(self.spawn);
         successor.lineage = self.lineage.clone();
-        successor.rows.get_mut().latest.reserve(rows);
+        successor.predecessor_rows = rows;
+        successor.rows.get_mut().latest.reserve(rows.max(self.predecessor_rows));
         successor
     }
 
