@@ -25,8 +25,7 @@
 //!    change does not invalidate it.
 //! 4. One log frame makes the new generation live.
 //!
-//! Transfers and digests run at a low thread priority, and the store paces its table writes, so that they
-//! have little effect on client latency.
+//! Transfers and digests run at a low thread priority, so that they have little effect on client latency.
 //!
 //! The initial rows of a group are not in any entry. The log is therefore treated as compacted up to and
 //! including its first entry, and an empty member always starts with a snapshot.
