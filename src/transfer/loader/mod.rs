@@ -1,6 +1,7 @@
 //! Writes keys of any type and size into a cluster. A key is replaced completely or not at all.
 //!
 //! - Small keys that belong to the same group share a [load](crate::kv::dump::load), which is one transaction.
+//!   They are sent in the background, and not in the order of the source.
 //! - A larger key is built under a *staging key* in the same slot, and then renamed. The staging key has a TTL, so it
 //!   disappears if this process is killed.
 //!
@@ -9,6 +10,9 @@
 //!
 //! Every load has a request ID, so the client library can retry it without applying it twice.
 
+mod window;
+
+use self::window::{Delivery, Window};
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
@@ -20,7 +24,6 @@ use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::types::items::Element;
 use crate::kv::{Expiry, STAGING_INFIX, glob, is_staging_key};
 use crate::store::record::CHUNK_SIZE;
-use std::collections::BTreeMap;
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -141,19 +144,6 @@ impl Incoming {
     }
 }
 
-/// A complete key that waits for others to share its load.
-struct SmallKey {
-    key: Vec<u8>,
-    load: Vec<u8>,
-    expires_at_ms: Option<u64>,
-}
-
-#[derive(Default)]
-struct SmallKeys {
-    keys: Vec<SmallKey>,
-    weight: usize,
-}
-
 /// Writes keys to a cluster. Expiry times are on this machine's clock.
 ///
 /// The methods fail only if loading cannot continue. Problems with individual keys are collected in
@@ -166,9 +156,10 @@ pub struct Loader<'a> {
     claim: Vec<u8>,
     /// The step that fails a load once another restore has begun, if the cluster awaits one.
     pub fence: Option<Box<LoadStep>>,
-    /// The buffered keys, by group.
-    buffered: BTreeMap<Option<u32>, SmallKeys>,
-    /// The number of keys that have been written.
+    /// The small keys that wait for the end of `delivery`.
+    window: Window,
+    delivery: Option<Delivery>,
+    /// The number of keys that are known to have been written. All counts are complete after [`Loader::flush`].
     pub written: u64,
     /// Whether keys that exist are kept instead of replaced.
     pub if_absent: bool,
@@ -199,7 +190,8 @@ impl<'a> Loader<'a> {
             max_item_bytes,
             claim,
             fence: None,
-            buffered: BTreeMap::new(),
+            window: Window::default(),
+            delivery: None,
             written: 0,
             if_absent: false,
             existing: 0,
@@ -259,11 +251,21 @@ impl<'a> Loader<'a> {
         if omitted.is_none() {
             if !value.is_staged() {
                 let weight = value.weight;
-                return self.buffer(SmallKey { load: value.take_load(&key), key, expires_at_ms }, weight);
+                self.window.push(&key, &value.take_load(&key), weight, expires_at_ms);
+                let is_idle = self.delivery.as_ref().is_none_or(Delivery::is_finished);
+                if is_idle && self.window.fills_a_load() || self.window.is_full() {
+                    self.send_window()?;
+                }
+                return Ok(());
             }
-            let mut load = value.take_last_load(expires_at_ms.map(|at| self.expiry(at)));
-            self.guard(&key, &mut load);
-            omitted = omission(self.send(&key, &load))?;
+            // An earlier value of the same key must not be written later.
+            if self.delivery.is_some() || self.window.has(&key) {
+                self.flush()?;
+            }
+            let sender = self.sender()?;
+            let mut load = value.take_last_load(expires_at_ms.map(|at| sender.expiry(at)));
+            sender.guard(&key, &mut load);
+            omitted = omission(sender.send(&key, &load))?;
         }
         match omitted {
             None => self.written += 1,
@@ -296,7 +298,8 @@ impl<'a> Loader<'a> {
 
     /// Writes all buffered keys.
     pub fn flush(&mut self) -> Result<()> {
-        std::mem::take(&mut self.buffered).into_values().try_for_each(|small| self.write_small(small.keys))
+        self.send_window()?;
+        self.await_delivery()
     }
 
     /// Turns the bytes of a string into a step if they are few, and otherwise writes them to the staging key.
@@ -359,7 +362,7 @@ impl<'a> Loader<'a> {
         }
         let mut load = value.take_load(&staging);
         encode(&LoadStep::Expire(Some(Expiry::In(STAGING_TTL.as_millis() as i64))), &mut load);
-        value.omission = omission(self.send(&staging, &load))?;
+        value.omission = omission(self.sender()?.send(&staging, &load))?;
         value.staging = Some(staging);
         Ok(())
     }
@@ -375,64 +378,59 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
-    fn buffer(&mut self, key: SmallKey, weight: usize) -> Result<()> {
-        if weight >= LOAD_WEIGHT {
-            // An earlier value of the same key must not be written later.
-            self.flush()?;
-            return self.write_small(vec![key]);
-        }
-        let small = self.buffered.entry(self.client.cached_view().slots.owner(slot(&key.key))).or_default();
-        small.weight += weight + 3 * key.key.len() + ELEMENT_WEIGHT;
-        small.keys.push(key);
-        if small.weight < LOAD_WEIGHT {
-            return Ok(());
-        }
-        let keys = std::mem::take(small).keys;
-        self.write_small(keys)
-    }
-
-    /// Writes `keys` in one load. If that fails, each half is tried separately.
-    fn write_small(&mut self, mut keys: Vec<SmallKey>) -> Result<()> {
-        let result = self.remove_existing(&mut keys).and_then(|()| self.send_small(&keys));
-        if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
-            self.client.cluster()?;
-        }
-        match omission(result)? {
-            None => self.written += keys.len() as u64,
-            Some(omission) if keys.len() == 1 => self.omit(keys.remove(0).key, omission),
-            Some(_) => {
-                let second_half = keys.split_off(keys.len() / 2);
-                self.write_small(keys)?;
-                self.write_small(second_half)?;
-            }
+    /// Starts to send the window after the previous one. If that has failed, the window is discarded.
+    fn send_window(&mut self) -> Result<()> {
+        let window = std::mem::take(&mut self.window);
+        self.await_delivery()?;
+        if !window.is_empty() {
+            self.delivery = Some(Delivery::start(window, self.sender()?)?);
         }
         Ok(())
     }
 
-    fn remove_existing(&mut self, keys: &mut Vec<SmallKey>) -> Result<()> {
-        if self.if_absent && self.existing > 0 && !keys.is_empty() {
-            let stored: Vec<&[u8]> = keys.iter().map(|small| &small.key[..]).collect();
-            let mut exists = probe(self.client, &stored)?.into_iter();
-            let before = keys.len();
-            keys.retain(|_| exists.next() != Some(true));
-            self.existing += (before - keys.len()) as u64;
-        }
-        Ok(())
+    fn await_delivery(&mut self) -> Result<()> {
+        let Some(delivery) = self.delivery.take() else { return Ok(()) };
+        let tally = delivery.wait();
+        self.written += tally.written;
+        self.existing += tally.existing;
+        self.rejections.extend(tally.rejections);
+        tally.error.map_or(Ok(()), Err)
     }
 
-    fn send_small(&self, keys: &[SmallKey]) -> Result<()> {
-        let Some(first) = keys.first() else { return Ok(()) };
-        let mut load = Vec::new();
-        for key in keys {
-            self.guard(&key.key, &mut load);
-            load.extend_from_slice(&key.load);
-            key.expires_at_ms
-                .iter()
-                .for_each(|at| encode(&LoadStep::Expire(Some(self.expiry(*at))), &mut load));
+    fn sender(&self) -> Result<Sender> {
+        let mut first_steps = self.claim.clone();
+        if let Some(fence) = &self.fence {
+            encode(fence, &mut first_steps);
         }
-        self.send(&first.key, &load)
+        Ok(Sender {
+            client: self.client.database(self.client.database_number())?,
+            first_steps,
+            is_under_lock: !self.claim.is_empty(),
+            if_absent: self.if_absent,
+            has_kept_keys: self.existing > 0,
+        })
     }
 
+    fn omit(&mut self, key: Vec<u8>, omission: Omission) {
+        match omission {
+            Omission::ConditionFailed => self.existing += 1,
+            Omission::Rejected(reason) => self.rejections.push(Rejection { key, reason }),
+        }
+    }
+}
+
+/// The settings of a [`Loader`], with which any thread can send its loads.
+struct Sender {
+    client: Client,
+    /// The encoded claim and fence.
+    first_steps: Vec<u8>,
+    is_under_lock: bool,
+    if_absent: bool,
+    /// Whether an earlier key was found to exist.
+    has_kept_keys: bool,
+}
+
+impl Sender {
     /// Makes `load` fail if `key` exists and is to be kept.
     fn guard(&self, key: &[u8], load: &mut Vec<u8>) {
         if self.if_absent {
@@ -441,11 +439,7 @@ impl<'a> Loader<'a> {
     }
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
-        let mut first = self.claim.clone();
-        if let Some(fence) = &self.fence {
-            encode(fence, &mut first);
-        }
-        let load = if first.is_empty() { load } else { &[&first, load].concat() };
+        let load = if self.first_steps.is_empty() { load } else { &[&self.first_steps, load].concat() };
         self.client.load(Some(key), load, None).map(drop)
     }
 
@@ -453,15 +447,8 @@ impl<'a> Loader<'a> {
     /// lock have absolute times, and may need a key that has expired.
     fn expiry(&self, expires_at_ms: u64) -> Expiry {
         match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
-            Ok(ttl @ ..=MAX_TTL_MS) if self.claim.is_empty() => Expiry::In(ttl),
+            Ok(ttl @ ..=MAX_TTL_MS) if !self.is_under_lock => Expiry::In(ttl),
             _ => Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX)),
-        }
-    }
-
-    fn omit(&mut self, key: Vec<u8>, omission: Omission) {
-        match omission {
-            Omission::ConditionFailed => self.existing += 1,
-            Omission::Rejected(reason) => self.rejections.push(Rejection { key, reason }),
         }
     }
 }
