@@ -98,6 +98,9 @@ impl RestoreOptions<'_> {
 
     /// Gives a key the name under which it is restored.
     fn rename(&self, info: KeyInfo) -> KeyInfo {
+        if self.into_database.is_none() && self.into.is_empty() {
+            return info;
+        }
         let (database, name) = split_database(&info.key);
         KeyInfo {
             key: stored_key(self.into_database.unwrap_or(database), &[self.into, name].concat()),

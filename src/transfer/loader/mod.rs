@@ -17,7 +17,7 @@ use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::client::{Client, MAX_KEY_LEN, PutOptions};
 use crate::clock::wall_clock_ms;
-use crate::encoding::codec;
+use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::dump::{Fragment, KeyInfo};
@@ -33,6 +33,8 @@ use tempfile::SpooledTempFile;
 /// [`ELEMENT_WEIGHT`], which limits a load to about 1,000 elements.
 pub(super) const LOAD_WEIGHT: usize = 1 << 20;
 pub(super) const ELEMENT_WEIGHT: usize = 1 << 10;
+/// Room for the tags and lengths of a step, so that encoding it allocates once.
+const FRAMING_BYTES: usize = 16;
 /// Without a temporary directory, as in a read-only container, strings up to Redis's limit are kept in memory.
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
@@ -62,7 +64,9 @@ pub struct Rejection {
 /// A value that is being written. Pass it to [`Loader::finish`] or [`Loader::abandon`].
 pub struct Incoming {
     info: KeyInfo,
-    /// The bytes of a string. How they are written depends on their number.
+    /// The last fragment of a string. Most strings have no other.
+    last_bytes: Blob,
+    /// The earlier bytes of a string. How they are written depends on their number.
     string: SpooledTempFile,
     /// The encoded steps that have not been sent yet, and their weight.
     steps: Vec<u8>,
@@ -84,6 +88,7 @@ impl Incoming {
             .then(|| Omission::Rejected(format!("the key is longer than {MAX_KEY_LEN} bytes")));
         Incoming {
             info,
+            last_bytes: Blob::default(),
             string,
             steps: Vec::new(),
             weight: 0,
@@ -133,7 +138,7 @@ impl Incoming {
     /// Returns a load that applies the unsent steps to `key`.
     fn take_load(&mut self, key: &[u8]) -> Vec<u8> {
         let select = if self.staging.is_some() { LoadStep::Extend } else { LoadStep::Replace };
-        let mut load = Vec::new();
+        let mut load = Vec::with_capacity(key.len() + self.steps.len() + FRAMING_BYTES);
         encode(&select(key.to_vec().into(), self.info.key_type), &mut load);
         if self.rejects_repeats {
             encode(&LoadStep::RejectRepeats, &mut load);
@@ -202,7 +207,10 @@ impl<'a> Loader<'a> {
     /// Adds the next fragment to a value.
     pub fn write(&mut self, value: &mut Incoming, fragment: Fragment) -> Result<()> {
         let items = match fragment {
-            Fragment::Bytes(bytes) => return value.string.write_all(&bytes).map_err(spool_error),
+            Fragment::Bytes(bytes) => {
+                let earlier = std::mem::replace(&mut value.last_bytes, bytes);
+                return value.string.write_all(&earlier).map_err(spool_error);
+            }
             Fragment::Items(items) => items,
         };
         for Element(item) in items {
@@ -304,14 +312,22 @@ impl<'a> Loader<'a> {
 
     /// Turns the bytes of a string into a step if they are few, and otherwise writes them to the staging key.
     fn write_string(&mut self, value: &mut Incoming) -> Result<()> {
-        let length = value.string.stream_position().map_err(spool_error)?;
+        let content_type = std::mem::take(&mut value.info.content_type);
+        let last_bytes = std::mem::take(&mut value.last_bytes);
+        let spooled = value.string.stream_position().map_err(spool_error)?;
+        let length = spooled + last_bytes.len() as u64;
+        if spooled == 0 && length <= CHUNK_SIZE as u64 {
+            value.steps.reserve(last_bytes.len() + FRAMING_BYTES);
+            value.push(&LoadStep::String { value: last_bytes, content_type }, length as usize);
+            return Ok(());
+        }
+        value.string.write_all(&last_bytes).map_err(spool_error)?;
         value.string.rewind().map_err(spool_error)?;
         let next_chunk = |value: &mut Incoming| {
             let mut bytes = Vec::new();
             let read = (&mut value.string).take(CHUNK_SIZE as u64).read_to_end(&mut bytes);
             read.map(|_| bytes.into()).map_err(spool_error)
         };
-        let content_type = std::mem::take(&mut value.info.content_type);
         if length <= CHUNK_SIZE as u64 {
             let step = LoadStep::String { value: next_chunk(value)?, content_type };
             value.push(&step, length as usize);
