@@ -56,7 +56,7 @@ impl ScratchState {
         Ok(ScratchState { state, values, written: 0, views: Vec::new(), context, index_dir, dir })
     }
 
-    /// Large values can be read from it only after [`ScratchState::flush`].
+    /// Large values can be read from it only after [`ScratchState::view`].
     pub fn state(&self) -> &Arc<dyn State> {
         &self.state
     }
@@ -75,6 +75,17 @@ impl ScratchState {
     }
 
     pub fn write(&mut self, mut batch: WriteBatch) -> Result<()> {
+        self.separate_values(&mut batch)?;
+        self.state.write_owned(batch)
+    }
+
+    /// Like [`ScratchState::write`], for many rows that are sorted and distinct, and so gain nothing from the write buffer.
+    pub fn write_sorted(&mut self, mut batch: WriteBatch) -> Result<()> {
+        self.separate_values(&mut batch)?;
+        self.state.write_large(batch)
+    }
+
+    fn separate_values(&mut self, batch: &mut WriteBatch) -> Result<()> {
         for (row, value) in &mut batch.changes {
             if let Some(value) = value
                 && let Cow::Owned(indirect) = self.values.separate(row, value)?
@@ -83,7 +94,7 @@ impl ScratchState {
                 *value = indirect;
             }
         }
-        self.state.write_owned(batch)
+        Ok(())
     }
 
     /// Removes all rows.
@@ -97,7 +108,7 @@ impl ScratchState {
         Ok(())
     }
 
-    pub fn flush(&mut self) -> Result<()> {
+    fn flush(&mut self) -> Result<()> {
         self.values.sync()?;
         self.values.commit();
         self.values = self.context.value_log.writer();

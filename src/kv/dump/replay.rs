@@ -219,7 +219,7 @@ impl Replay {
     pub fn load(&mut self, chunk: &[u8]) -> Result<()> {
         let mut batch = snapshot::decode(chunk)?.rows;
         batch.changes.retain(|(row, _)| self.needs(row));
-        self.write(batch)
+        self.rows.write_sorted(batch)
     }
 
     /// Applies the next entry.
@@ -251,7 +251,8 @@ impl Replay {
         } else if self.before.is_none() {
             self.before = Some(self.rows.view()?);
         }
-        self.write(batch)
+        self.rows.write(batch)?;
+        self.rows.collect_garbage()
     }
 
     fn contents(&self, row: &[u8], mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
@@ -273,11 +274,6 @@ impl Replay {
         }))
     }
 
-    fn write(&mut self, batch: WriteBatch) -> Result<()> {
-        self.rows.write(batch)?;
-        self.rows.collect_garbage()
-    }
-
     /// Returns the keys after the last complete transaction. This is cheap, because the snapshot has no key counts, and claims
     /// all slots. It remains readable while the replay continues, and must not outlive it.
     pub fn peek(&mut self) -> Result<Snapshot> {
@@ -293,9 +289,9 @@ impl Replay {
     /// Returns the state after the last entry. It must not outlive the replay.
     pub fn snapshot(&mut self) -> Result<Snapshot> {
         assert!(self.before.is_none(), "a replay ends within a transaction");
-        self.rows.flush()?;
+        let view = self.rows.view()?;
         let state = self.rows.state().clone();
         let published = Keyspace::load(&*state, &Config::default())?.publish();
-        Ok(Snapshot { view: state.view()?, state, published })
+        Ok(Snapshot { view, state, published })
     }
 }
