@@ -44,8 +44,13 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> postcar
 ///
 /// Fails if `source` does not start with an encoded `T`.
 pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
+    sharing(source, || postcard::from_bytes(source))
+}
+
+/// Runs `decode`. The [`Blob`]s that it deserializes from parts of `source` share its memory.
+pub fn sharing<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
     let outer = SOURCE.replace(source.clone());
-    let decoded = postcard::from_bytes(source);
+    let decoded = decode();
     SOURCE.set(outer);
     decoded
 }
@@ -56,15 +61,12 @@ pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
 ///
 /// Fails if `source` holds anything else.
 pub fn decode_all<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<Vec<T>> {
-    let outer = SOURCE.replace(source.clone());
     let mut rest = &source[..];
     let next = || {
         let decoded = (!rest.is_empty()).then(|| postcard::take_from_bytes(rest))?;
         Some(decoded.inspect(|(_, after)| rest = after).map(|(value, _)| value))
     };
-    let decoded = std::iter::from_fn(next).collect();
-    SOURCE.set(outer);
-    decoded
+    sharing(source, || std::iter::from_fn(next).collect())
 }
 
 /// Returns the offset of `part` in `source` if `part` is a subslice of `source`. Compares addresses, not contents.

@@ -22,7 +22,7 @@ use crate::kv::types::set::SetCommand;
 use crate::kv::types::sorted_set::SortedSetCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::table::parse_replicated;
-use crate::kv::types::ttl::Expiry;
+use crate::kv::types::ttl::{Expiry, Ttl};
 use crate::kv::types::undo::{Guard, Question, UndoCommand};
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -159,11 +159,8 @@ impl Builder {
                 if value.len() <= CHUNK_SIZE =>
             {
                 check_content_type(&content_type)?;
-                // A key that must be absent needs no deleting, which saves the lookup that its condition costs.
-                if let Some(Precondition { key: absent, expected: Expected::Absent }) =
-                    self.transaction.preconditions.last()
-                    && let Some(Command::Key(KeyCommand::Delete(deleted))) = self.transaction.commands.last()
-                    && *absent == key
+                // `SET` replaces a value of any type.
+                if let Some(Command::Key(KeyCommand::Delete(deleted))) = self.transaction.commands.last()
                     && deleted.as_slice() == std::slice::from_ref(&key)
                 {
                     self.transaction.commands.pop();
@@ -190,7 +187,13 @@ impl Builder {
                 self.push(KeyCommand::Rename { from, to, replace: true });
             }
             (LoadStep::Expire(Some(expiry)), Some((key, _))) => {
-                self.push(KeyCommand::Expire { key, expiry, flags: ExpireFlags::default() });
+                match (self.transaction.commands.last_mut(), expiry) {
+                    // This saves writing the record twice. Any other time may have passed, and must then delete the key.
+                    (Some(Command::String(StringCommand::Set(set))), Expiry::In(1..)) if set.key == key => {
+                        set.ttl = Ttl::Until(expiry);
+                    }
+                    _ => self.push(KeyCommand::Expire { key, expiry, flags: ExpireFlags::default() }),
+                }
             }
             (LoadStep::Expire(None), Some((key, _))) => self.push(KeyCommand::Persist(key)),
             (LoadStep::RejectRepeats, Some(_)) => self.rejects_repeats = true,

@@ -7,6 +7,7 @@ use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, observed, respond};
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::clock::timeout;
+use crate::encoding::codec;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::dump::load;
@@ -17,6 +18,7 @@ use crate::kv::{
 use crate::limits::{UNCHARGED_BYTES, blocking, pools};
 use crate::store::record::CHUNK_SIZE;
 use actix_web::HttpResponse;
+use bytes::Bytes;
 
 const MAX_BODY_BYTES: usize = 8 << 20;
 /// Approximate memory usage of a parsed operation, excluding its key and value.
@@ -89,7 +91,8 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     let options = call.options()?;
     let limits = call.node.router.request_limits(call.caller);
     let (transaction, _memory) =
-        parse_body(&mut call, limits.bytes, move |body| load::parse(body, &limits)).await?;
+        parse_body(&mut call, limits.bytes, move |body| codec::sharing(body, || load::parse(body, &limits)))
+            .await?;
     if transaction.commands.is_empty() {
         return Ok(respond::json(&limits.item_bytes(), false));
     }
@@ -119,7 +122,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
 async fn parse_body<T: Send + 'static>(
     call: &mut Call<'_>,
     limit: usize,
-    parse: impl FnOnce(&[u8]) -> Result<(usize, T)> + Send + 'static,
+    parse: impl FnOnce(&Bytes) -> Result<(usize, T)> + Send + 'static,
 ) -> Result<(T, BodyMemory)> {
     let (body, mut memory) = body::read(call, limit).await?;
     let permit = timeout(call.timeout()?, pools::BATCH_PARSERS.acquire(call.caller.tenant(), 1)).await;
@@ -130,7 +133,7 @@ async fn parse_body<T: Send + 'static>(
     })?;
     blocking(move || {
         let _permit = permit;
-        let (bytes, parsed) = parse(&body)?;
+        let (bytes, parsed) = parse(&body.into())?;
         memory.grow(bytes)?;
         Ok((parsed, memory))
     })
