@@ -23,7 +23,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::fmt;
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use tar::{Builder, EntryType, Header};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -194,6 +194,7 @@ struct ChecksumReader<'a, R> {
     reader: R,
     crc: &'a Cell<u32>,
     allowance: &'a Cell<u64>,
+    position: u64,
 }
 
 impl<R: Read> Read for ChecksumReader<'_, R> {
@@ -203,7 +204,21 @@ impl<R: Read> Read for ChecksumReader<'_, R> {
             || io::Error::other(format!("the headers of an entry exceed {MAX_HEADER_BYTES} bytes"));
         self.allowance.set(self.allowance.get().checked_sub(count as u64).ok_or_else(too_long)?);
         self.crc.set(extend_crc(self.crc.get(), &buffer[..count]));
+        self.position += count as u64;
         Ok(count)
+    }
+}
+
+/// Skips forward by reading. Without this, the `tar` crate zeroes a buffer of 32 KiB for every header.
+impl<R: Read> Seek for ChecksumReader<'_, R> {
+    fn seek(&mut self, target: SeekFrom) -> io::Result<u64> {
+        let SeekFrom::Current(distance @ 0..) = target else { return Err(io::ErrorKind::Unsupported.into()) };
+        let end = self.position + distance.unsigned_abs();
+        while self.position < end {
+            let count = (end - self.position).min(BLOCK_LEN as u64) as usize;
+            self.read_exact(&mut [0; BLOCK_LEN][..count])?;
+        }
+        Ok(end)
     }
 }
 
@@ -422,11 +437,12 @@ pub fn read_entries(
     };
     let crc = Cell::new(0);
     let allowance = Cell::new(MAX_HEADER_BYTES);
-    let mut archive = tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance });
+    let mut archive =
+        tar::Archive::new(ChecksumReader { reader, crc: &crc, allowance: &allowance, position: 0 });
     let mut found = ArchiveIndex::default();
     // While a collection is incomplete, this holds its key and the next expected part number.
     let mut unfinished: Option<(Vec<u8>, u64)> = None;
-    for entry in archive.entries().map_err(tar_error)? {
+    for entry in archive.entries_with_seek().map_err(tar_error)? {
         let mut entry = entry.map_err(tar_error)?;
         let path = entry.path_bytes().into_owned();
         let size = entry.size();
