@@ -18,6 +18,8 @@ use tempfile::TempDir;
 
 /// An undo has several states open at a time.
 const MEMTABLE_BYTES: usize = 8 << 20;
+/// An undo reads the header and the upper pages of a collection once for each element.
+const CACHE_BYTES: usize = 2 << 20;
 /// Garbage is looked for whenever this many bytes of values have been written.
 const COLLECTION_INTERVAL: usize = 256 << 20;
 
@@ -51,7 +53,7 @@ impl ScratchState {
             Arc::new(ValueLog::new(Arc::new(SystemDisk::new(dir.path())), SEGMENT_SIZE, MAX_INLINE_SIZE)?);
         let lock = Arc::new(File::open(dir.path()).map_err(|cause| fs_util::io_error("use", parent, cause))?);
         let values = value_log.writer();
-        let context = LevelDbContext { cache_size: 0, value_log, lock };
+        let context = LevelDbContext { cache_size: CACHE_BYTES, value_log, lock };
         let (state, index_dir) = create_index(dir.path(), &context)?;
         Ok(ScratchState { state, values, written: 0, views: Vec::new(), context, index_dir, dir })
     }

@@ -5,9 +5,11 @@ use crate::error::{Error, ErrorCode, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fs::File;
-use std::io::{self, BufWriter, Write as _};
+use std::io::{self, BufReader, BufWriter, Read, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+
+const READ_BUFFER_BYTES: u64 = 16 << 10;
 
 /// The offsets of consecutive records of one type.
 pub type Extent = Range<u64>;
@@ -41,25 +43,37 @@ impl Spool {
         self.file.flush().map_err(spool_error)
     }
 
-    pub fn read<T: DeserializeOwned>(&self, mut extent: Extent) -> impl Iterator<Item = Result<T>> {
+    pub fn read<T: DeserializeOwned>(&self, extent: Extent) -> impl Iterator<Item = Result<T>> {
+        let length = extent.end - extent.start;
+        let cursor = FileCursor { file: self.file.get_ref(), offset: extent.start };
+        let mut records =
+            BufReader::with_capacity(length.min(READ_BUFFER_BYTES) as usize, cursor).take(length);
         std::iter::from_fn(move || {
-            if extent.is_empty() {
-                return None;
-            }
-            Some(self.read_next(&mut extent.start).map_err(spool_error))
+            (records.limit() > 0).then(|| read_record(&mut records).map_err(spool_error))
         })
     }
+}
 
-    fn read_next<T: DeserializeOwned>(&self, offset: &mut u64) -> io::Result<T> {
-        let file = self.file.get_ref();
-        let mut length = [0; size_of::<usize>()];
-        file.read_exact_at(&mut length, *offset)?;
-        *offset += length.len() as u64;
-        let mut bytes = vec![0; usize::from_ne_bytes(length)];
-        file.read_exact_at(&mut bytes, *offset)?;
-        *offset += bytes.len() as u64;
-        codec::decode(&bytes.into()).map_err(io::Error::other)
+/// Reads a file independently of its other readers.
+struct FileCursor<'a> {
+    file: &'a File,
+    offset: u64,
+}
+
+impl Read for FileCursor<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.file.read_at(buffer, self.offset)?;
+        self.offset += count as u64;
+        Ok(count)
     }
+}
+
+fn read_record<T: DeserializeOwned>(records: &mut impl Read) -> io::Result<T> {
+    let mut length = [0; size_of::<usize>()];
+    records.read_exact(&mut length)?;
+    let mut bytes = vec![0; usize::from_ne_bytes(length)];
+    records.read_exact(&mut bytes)?;
+    codec::decode(&bytes.into()).map_err(io::Error::other)
 }
 
 fn spool_error(error: io::Error) -> Error {
