@@ -103,7 +103,7 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// The modules that may use `unsafe`.
-const UNSAFE_MODULES: &[&str] = &["main", "store", "system", "kv/script/compiler/child"];
+const UNSAFE_MODULES: &[&str] = &["main", "store", "system", "kv/script/compiler/child", "kv/script/stack"];
 
 /// The Redis protocol adapter, and the only module that may refer to it.
 const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");

@@ -25,6 +25,7 @@ mod header;
 mod library;
 mod meter;
 mod scalars;
+mod stack;
 
 pub use compiler::{COMPILER_SUBCOMMAND, run_compiler};
 pub use engine::functions::functions_of;

@@ -73,6 +73,31 @@ fn read_that_writes_fails_and_changes_nothing() {
 }
 
 #[test]
+fn a_panic_in_a_command_passes_through_luau_and_cannot_be_caught() {
+    let handler: ScriptHandler = |_, _, _| panic!("expected");
+    let scripts = ScriptConfig { handler: Some(handler), ..ScriptConfig::default() };
+    let mut group = Group::with_config(Config { scripts, ..Config::default() });
+    let result = eval(&mut group, "pcall(string.gsub, 'x', '.', function() redis.pcall('ping') end)");
+    assert!(result.starts_with("aborted") && result.contains("caused a panic"), "{result}");
+    assert_eq!(eval(&mut group, "return 1"), "1");
+}
+
+/// This would fail if Luau were built with `longjmp`, which skips destructors.
+#[test]
+fn a_reply_that_exhausts_the_memory_of_a_script_is_dropped() {
+    static VALUE: std::sync::LazyLock<bytes::Bytes> = std::sync::LazyLock::new(|| vec![0; 2 << 20].into());
+    let handler: ScriptHandler = |_, _, _| Ok(Reply::Bytes(VALUE.clone().into()));
+    let scripts = ScriptConfig { handler: Some(handler), ..ScriptConfig::default() };
+    let mut config = Config { scripts, ..Config::default() };
+    for limits in [&mut config.light, &mut config.heavy, &mut config.long] {
+        limits.script_bytes = 1 << 20;
+    }
+    let result = eval(&mut Group::with_config(config), "pcall(redis.call, 'get', 'k')");
+    assert!(result.starts_with("aborted") && result.contains("1 MiB of memory"), "{result}");
+    assert!(VALUE.is_unique());
+}
+
+#[test]
 fn checkpoints_preserve_control_flow_and_line_numbers() {
     let long_block = "x = x + 1 ".repeat(3000);
     check(&[

@@ -130,12 +130,7 @@ impl Engine {
         };
         let callback = callbacks.get(&info.name).ok_or(NOT_FOUND)?;
         let mut calls = Calls::new(command, info.is_read_only(), handler, &self.context, txn);
-        let arguments = self.with_arguments(command, |keys, arguments| {
-            self.set_globals(None, None)?;
-            Ok((keys, arguments))
-        });
-        let result = arguments
-            .and_then(|arguments| self.call(callback, arguments, (&info.name, LIBRARY_NAME), &mut calls));
+        let result = self.call(callback, &info.name, command, &mut calls);
         let failure = calls.into_failure();
         let reply = self.conclude(result, failure, txn)?;
         self.libraries.instances[*index].callbacks = Some(callbacks);
@@ -150,13 +145,17 @@ impl Engine {
     /// Runs the body of a library, and returns what it has registered.
     fn instantiate(&self, bytecode: &[u8], txn: &Txn<'_>) -> Result<Vec<(FunctionInfo, Function)>, Failure> {
         let result = library::load(&self.lua, bytecode, LIBRARY_NAME)
-            .and_then(|body| self.runner.call((&self.register, Value::Nil, body)));
-        let (succeeded, entries, message): (bool, Value, Value) = self.conclude(result, None, txn)?;
+            .and_then(|body| self.runner.call((&self.register, body)));
+        let (succeeded, entries, message): (bool, Value, Option<LuaString>) =
+            self.conclude(result, None, txn)?;
         match entries {
             Value::Table(entries) if succeeded => {
                 Ok(self.conclude(read_entries(&entries), None, txn)?.ok_or_else(catalog_full)?)
             }
-            _ => Err(registration_error(&error_text(&message)).into()),
+            _ => {
+                let message = message.map(|message| error_text(&message.as_bytes()));
+                Err(registration_error(&message.unwrap_or_default()).into())
+            }
         }
     }
 }

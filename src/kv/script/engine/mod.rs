@@ -7,15 +7,15 @@ use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
 use super::meter::Stopped;
+use super::stack::{self, Item, Stack};
 use super::{Program, SCRIPT_REJECTED, Script, ScriptCommand, ScriptDigest, convert, scalars};
 use crate::access::Tenant;
-use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{CommandError, Failure, Reply};
 use crate::kv::txn::{ScriptHandler, Txn};
 use bytes::Bytes;
 use foldhash::HashMap;
-use mlua::{Function, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table, Value, VmState};
+use mlua::{Function, Lua, LuaOptions, StdLib};
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -78,7 +78,6 @@ struct Engine {
     /// The Lua function that runs the body of a library.
     register: Function,
     libraries: Libraries,
-    globals: Table,
     loaded: HashMap<ScriptDigest, Function>,
     loaded_bytes: usize,
     context: Rc<Context>,
@@ -90,13 +89,11 @@ impl Engine {
         let lua = Lua::new_with(StdLib::TABLE | StdLib::STRING | StdLib::MATH, LuaOptions::new())?;
         let context = Rc::new(Context::new(tenant));
         let (runner, register) = library::install(&lua, &context)?;
-        let shared = Rc::clone(&context);
-        lua.set_interrupt(move |_| shared.meter.check().map(|()| VmState::Continue));
+        stack::attach(&lua, Rc::clone(&context))?;
         Ok(Engine {
             runner,
             register,
             libraries: Libraries::default(),
-            globals: lua.globals(),
             loaded: HashMap::default(),
             loaded_bytes: 0,
             context,
@@ -122,8 +119,9 @@ impl Engine {
         );
         let memory = txn.budget.limits().script_bytes as usize;
         context.max_string_bytes.set(txn.config().limits_of(txn.caller()).script_bytes as usize / 4);
-        context.low_memory_mark.set(self.lua.used_memory() + memory / 2);
-        self.lua.set_memory_limit(self.lua.used_memory() + memory).map(drop)
+        let used = self.lua.used_memory();
+        context.low_memory_mark.set(used + memory / 2);
+        self.lua.set_memory_limit(used + memory).map(drop)
     }
 
     fn run_script(
@@ -135,10 +133,7 @@ impl Engine {
     ) -> Result<Reply, Failure> {
         let function = self.load(script, txn)?;
         let mut calls = Calls::new(command, command.read_only, handler, &self.context, txn);
-        let result = function.and_then(|function| {
-            self.with_arguments(command, |keys, arguments| self.set_globals(Some(keys), Some(arguments)))?;
-            self.call(&function, (), (&script.digest, library::SCRIPT_NAME), &mut calls)
-        });
+        let result = function.and_then(|function| self.call(&function, &script.digest, command, &mut calls));
         let failure = calls.into_failure();
         self.conclude(result, failure, txn)
     }
@@ -207,70 +202,51 @@ impl Engine {
         Ok(bytecode)
     }
 
-    /// Calls `function`. An error that it raises mentions `name` and `chunk`.
+    /// Calls `function` with the keys and the arguments of `command`. An error that it raises mentions `name`.
     fn call(
         &self,
         function: &Function,
-        arguments: impl IntoLuaMulti,
-        (name, chunk): (&str, &str),
+        name: &str,
+        command: &ScriptCommand,
         calls: &mut Calls<'_, '_>,
     ) -> mlua::Result<Reply> {
-        let (succeeded, value, message, line): (bool, Value, Value, Option<u32>) =
-            self.lua.scope(|scope| {
-                let execute =
-                    scope.create_function_mut(|lua, arguments: MultiValue| calls.call(lua, arguments))?;
-                self.runner.call((function, execute, arguments))
-            })?;
-        let kind = calls.kind_of(&value);
-        if succeeded {
-            // The only Lua values that this makes are the names of a few fields.
-            let mut reply = self.context.convert(&self.lua, 0, || {
-                convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes))
-            })?;
-            if let Reply::Error(error) = reply {
-                reply = Reply::Error(error.with_kind(kind));
+        stack::enter(&self.lua, (&self.runner, function), |stack| {
+            // A script gets the two tables as globals. A function gets them as arguments, and has no such globals.
+            let is_function = command.script().is_none();
+            for (global, strings) in [(c"KEYS", &command.key_names), (c"ARGV", &command.arguments)] {
+                convert::push_strings(stack, strings, &self.context)?;
+                if is_function {
+                    stack.push_nil();
+                }
+                stack.set_global(global);
             }
-            return Ok(reply);
-        }
-        let chunk = chunk.trim_start_matches('=');
-        let error = format!("{} script: {name}, on @{chunk}:{}.", error_text(&message), line.unwrap_or(1));
-        calls.charge_reply(error.len())?;
-        Ok(Reply::Error(CommandError::from(error).with_kind(kind)))
-    }
 
-    /// Passes tables of the keys and the arguments of `command` to `action`, which must not run Lua code.
-    fn with_arguments<T>(
-        &self,
-        command: &ScriptCommand,
-        action: impl FnOnce(Table, Table) -> mlua::Result<T>,
-    ) -> mlua::Result<T> {
-        let to_table = |strings: &[Blob]| -> mlua::Result<Table> {
-            let table = self.lua.create_table_with_capacity(strings.len(), 0)?;
-            for (index, string) in strings.iter().enumerate() {
-                self.context.meter.check()?;
-                table.raw_seti(index + 1, self.lua.create_string(string)?)?;
+            let calls = RefCell::new(calls);
+            stack.call(&|stack: &mut Stack<'_>| calls.borrow_mut().call(stack));
+            let calls = calls.into_inner();
+
+            let [succeeded, value, message, line] = stack.first();
+            let kind = calls.kind_of(value);
+            if let Item::Boolean(true) = succeeded {
+                return match convert::to_reply(value, &self.context, &mut |bytes| calls.charge_reply(bytes))?
+                {
+                    Reply::Error(error) => Ok(Reply::Error(error.with_kind(kind))),
+                    reply => Ok(reply),
+                };
             }
-            Ok(table)
-        };
-        let ScriptCommand { key_names, arguments, .. } = command;
-        let bytes = key_names.iter().chain(arguments).map(|string| string.len() + 1).sum();
-        self.context.convert(&self.lua, bytes, || action(to_table(key_names)?, to_table(arguments)?))
-    }
-
-    /// Replaces or removes `KEYS` and `ARGV`, the only global tables that a script can modify.
-    fn set_globals(&self, keys: Option<Table>, arguments: Option<Table>) -> mlua::Result<()> {
-        for (name, table) in [("KEYS", keys), ("ARGV", arguments)] {
-            self.globals.set_readonly(false);
-            let stored = self.globals.raw_set(name, table);
-            self.globals.set_readonly(true);
-            stored?;
-        }
-        Ok(())
+            let message =
+                if let Item::String(message) = message { error_text(message) } else { String::new() };
+            let line = if let Item::Number(line) = line { line as u32 } else { 1 };
+            let chunk = if is_function { library::LIBRARY_NAME } else { library::SCRIPT_NAME };
+            let error = format!("{message} script: {name}, on @{}:{line}.", chunk.trim_start_matches('='));
+            calls.charge_reply(error.len())?;
+            Ok(Reply::Error(CommandError::from(error).with_kind(kind)))
+        })
     }
 }
 
-fn error_text(message: &Value) -> String {
-    message.as_string().map(|message| scalars::text(&message.as_bytes(), MAX_ERROR_BYTES)).unwrap_or_default()
+fn error_text(message: &[u8]) -> String {
+    scalars::text(message, MAX_ERROR_BYTES)
 }
 
 /// Returns the failure to report for a script that has exceeded a limit.

@@ -1,8 +1,9 @@
 //! The `cjson` library. Unlike a strict JSON implementation, it passes through strings that are not valid UTF-8.
 
-use super::{Context, MAX_DEPTH, Module, fail};
-use crate::kv::script::scalars::{format_number, number};
-use mlua::{Lua, LuaString, Table, Value};
+use super::{Context, MAX_DEPTH, Module, fail, input_argument};
+use crate::kv::script::scalars::format_number;
+use crate::kv::script::stack::{Item, Stack, Table};
+use mlua::Value;
 
 /// The options that a script can change. They are reset before the next script runs.
 #[derive(Debug, Clone, Copy)]
@@ -29,15 +30,16 @@ impl Default for Settings {
 
 pub(super) fn define(cjson: &Module<'_>) -> mlua::Result<()> {
     cjson.table.raw_set("null", Value::NULL)?;
-    cjson.define("encode", |lua, context, value: Value| {
+    cjson.define_native("encode", |stack, context| {
         let mut encoder = Encoder { context, settings: context.json.get(), output: Vec::new() };
-        encoder.value(&value, 0)?;
-        lua.create_string(encoder.output)
+        encoder.value(stack.argument(1), 0)?;
+        stack.push_string(&encoder.output);
+        Ok(())
     })?;
-    cjson.define("decode", |lua, context, text: LuaString| {
-        let mut decoder = Decoder { lua, context, input: &text.as_bytes(), position: 0 };
-        let value = decoder.value(0)?;
-        if decoder.peek().is_some() { decoder.expected("the end") } else { Ok(value) }
+    cjson.define_native("decode", |stack, context| {
+        let mut decoder = Decoder { context, input: input_argument(stack)?, position: 0 };
+        decoder.value(stack, 0)?;
+        if decoder.peek().is_some() { decoder.expected("the end") } else { Ok(()) }
     })?;
 
     let limit = |name, max: usize, field: fn(&mut Settings) -> &mut usize| {
@@ -83,19 +85,16 @@ impl Encoder<'_> {
         Ok(())
     }
 
-    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+    fn value(&mut self, value: Item<'_>, depth: usize) -> mlua::Result<()> {
         self.context.meter.check()?;
         match value {
-            Value::Boolean(true) => self.write(b"true"),
-            Value::Boolean(false) => self.write(b"false"),
-            Value::String(string) => self.string(&string.as_bytes()),
-            Value::Table(table) => self.table(table, depth + 1),
-            Value::Nil => self.write(b"null"),
-            Value::LightUserData(_) if value.is_null() => self.write(b"null"),
-            _ => match number(value) {
-                Some(number) => self.number(number),
-                None => fail(format_args!("Cannot serialise {}: type not supported", value.type_name())),
-            },
+            Item::Boolean(true) => self.write(b"true"),
+            Item::Boolean(false) => self.write(b"false"),
+            Item::Number(number) => self.number(number),
+            Item::String(string) => self.string(string),
+            Item::Table(table) => self.table(table, depth + 1),
+            Item::Nil | Item::Null => self.write(b"null"),
+            Item::Function => fail("Cannot serialise function: type not supported"),
         }
     }
 
@@ -122,7 +121,7 @@ impl Encoder<'_> {
         self.write(b"\"")
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+    fn table(&mut self, table: Table<'_>, depth: usize) -> mlua::Result<()> {
         self.context.check_depth(depth)?;
         if depth > self.settings.encode_depth {
             return fail(format_args!("Cannot serialise, excessive nesting ({depth})"));
@@ -130,17 +129,17 @@ impl Encoder<'_> {
         if let Some(length) = self.array_length(table)? {
             for index in 1..=length {
                 self.write(if index == 1 { b"[" } else { b"," })?;
-                self.value(&table.raw_get(index)?, depth)?;
+                table.element(index, |element| self.value(element, depth))?;
             }
             return self.write(b"]");
         }
         self.write(b"{")?;
         let mut separator = &b""[..];
-        table.for_each(|key: Value, value: Value| {
+        table.for_each(|key, value| {
             self.write(std::mem::replace(&mut separator, b","))?;
-            match (&key, number(&key)) {
-                (Value::String(name), _) => self.string(&name.as_bytes())?,
-                (_, Some(number)) => {
+            match key {
+                Item::String(name) => self.string(name)?,
+                Item::Number(number) => {
                     self.string(format_number(number, self.settings.precision).as_bytes())?
                 }
                 _ => {
@@ -151,13 +150,13 @@ impl Encoder<'_> {
                 }
             }
             self.write(b":")?;
-            self.value(&value, depth)
+            self.value(value, depth)
         })?;
         self.write(b"}")
     }
 
     /// Returns the length of `table` if it is encoded as an array. An empty table is encoded as an object.
-    fn array_length(&self, table: &Table) -> mlua::Result<Option<usize>> {
+    fn array_length(&self, table: Table<'_>) -> mlua::Result<Option<usize>> {
         match super::array_shape(table, self.context)? {
             (count, Some(length)) if length > 10 && length > 2 * count => {
                 if self.settings.converts_sparse_arrays {
@@ -182,8 +181,8 @@ const ESCAPES: [(u8, u8); 8] = [
     (b't', b'\t'),
 ];
 
+/// Pushes the values that it decodes.
 struct Decoder<'a> {
-    lua: &'a Lua,
     context: &'a Context,
     input: &'a [u8],
     position: usize,
@@ -212,43 +211,43 @@ impl<'a> Decoder<'a> {
         fail(format_args!("Expected {what} but found {found} at character {}", self.position + 1))
     }
 
-    fn value(&mut self, depth: usize) -> mlua::Result<Value> {
+    fn value(&mut self, stack: &mut Stack<'_>, depth: usize) -> mlua::Result<()> {
         self.context.meter.check()?;
         if self.accept(b'"') {
-            self.string()
+            self.string(stack)
         } else if self.accept(b'[') {
-            self.table(b']', depth + 1)
+            self.table(stack, b']', depth + 1)
         } else if self.accept(b'{') {
-            self.table(b'}', depth + 1)
+            self.table(stack, b'}', depth + 1)
         } else {
-            self.literal()
+            self.literal(stack)
         }
     }
 
-    fn literal(&mut self) -> mlua::Result<Value> {
+    fn literal(&mut self, stack: &mut Stack<'_>) -> mlua::Result<()> {
         let is_part = |byte: &&u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'-' | b'.');
         let word = &self.rest()[..self.rest().iter().take_while(is_part).count()];
-        let value = match word {
-            b"true" => Value::Boolean(true),
-            b"false" => Value::Boolean(false),
-            b"null" => Value::NULL,
+        match word {
+            b"true" => stack.push_boolean(true),
+            b"false" => stack.push_boolean(false),
+            b"null" => stack.push_null(),
             _ => match str::from_utf8(word).ok().and_then(|word| word.parse().ok()) {
-                Some(number) => Value::Number(number),
+                Some(number) => stack.push_number(number),
                 None => return self.expected("value"),
             },
-        };
+        }
         self.position += word.len();
-        Ok(value)
+        Ok(())
     }
 
     /// Decodes the rest of an array or an object, which ends with `close`.
-    fn table(&mut self, close: u8, depth: usize) -> mlua::Result<Value> {
+    fn table(&mut self, stack: &mut Stack<'_>, close: u8, depth: usize) -> mlua::Result<()> {
         self.context.check_depth(depth)?;
         if depth > self.context.json.get().decode_depth {
             let at = self.position;
             return fail(format_args!("Found too many nested data structures ({depth}) at character {at}"));
         }
-        let table = self.lua.create_table()?;
+        stack.push_table(0);
         let mut length = 0;
         while !self.accept(close) {
             if length > 0 && !self.accept(b',') {
@@ -259,29 +258,35 @@ impl<'a> Decoder<'a> {
                 });
             }
             length += 1;
-            let key = if close == b']' { Value::Integer(length) } else { self.key()? };
-            table.raw_set(key, self.value(depth)?)?;
+            if close == b']' {
+                stack.push_number(f64::from(length));
+            } else {
+                self.key(stack)?;
+            }
+            self.value(stack, depth)?;
+            stack.set_entry();
         }
-        Ok(Value::Table(table))
+        Ok(())
     }
 
-    fn key(&mut self) -> mlua::Result<Value> {
+    fn key(&mut self, stack: &mut Stack<'_>) -> mlua::Result<()> {
         if !self.accept(b'"') {
             return self.expected("object key string");
         }
-        let key = self.string()?;
-        if self.accept(b':') { Ok(key) } else { self.expected("colon") }
+        self.string(stack)?;
+        if self.accept(b':') { Ok(()) } else { self.expected("colon") }
     }
 
     /// Decodes the rest of a string.
-    fn string(&mut self) -> mlua::Result<Value> {
+    fn string(&mut self, stack: &mut Stack<'_>) -> mlua::Result<()> {
         let mut bytes = Vec::new();
         while let Some(at) = memchr::memchr2(b'"', b'\\', self.rest()) {
             let rest = self.rest();
             bytes.extend_from_slice(&rest[..at]);
             self.position += at + 1;
             if rest[at] == b'"' {
-                return self.lua.create_string(bytes).map(Value::String);
+                stack.push_string(&bytes);
+                return Ok(());
             }
             self.context.meter.check()?;
             let Some((character, length)) = unescape(&rest[at..]) else { break };

@@ -1,52 +1,62 @@
 //! The `cmsgpack` library: MessagePack without the binary and extension types.
 
-use super::{Context, MAX_RESULTS, Module, array_shape, fail};
-use crate::kv::script::scalars::number;
-use mlua::{Lua, LuaString, MultiValue, Table, Value};
+use super::{Context, MAX_RESULTS, Module, array_shape, fail, input_argument, integer_argument};
+use crate::kv::script::stack::{Item, Stack, Table};
 
 /// Tables at this depth are encoded as nil, which also breaks cycles.
 const MAX_ENCODED_DEPTH: usize = 16;
 
 pub(super) fn define(cmsgpack: &Module<'_>) -> mlua::Result<()> {
-    cmsgpack.define("pack", |lua, context, values: MultiValue| {
-        if values.is_empty() {
+    cmsgpack.define_native("pack", |stack, context| {
+        if stack.arguments().next().is_none() {
             return fail("MessagePack pack needs input.");
         }
         let mut encoder = Encoder { context, output: Vec::new() };
-        values.iter().try_for_each(|value| encoder.value(value, 0))?;
-        lua.create_string(encoder.output)
+        stack.arguments().try_for_each(|value| encoder.value(value, 0))?;
+        stack.push_string(&encoder.output);
+        Ok(())
     })?;
-    cmsgpack.define("unpack", |lua, context, input: LuaString| {
-        let input = &input.as_bytes();
-        context.convert(lua, input.len(), || Decoder { lua, context, input }.values(usize::MAX))
+    cmsgpack.define_native("unpack", |stack, context| {
+        let input = input_argument(stack)?;
+        Decoder { context, input }.values(stack, usize::MAX)
     })?;
-    cmsgpack.define("unpack_one", |lua, context, (input, offset): (LuaString, Option<i64>)| {
-        unpack_from(lua, context, &input.as_bytes(), 1, offset.unwrap_or(0))
+    cmsgpack.define_native("unpack_one", |stack, context| {
+        let input = input_argument(stack)?;
+        let offset = offset_argument(stack, 2)?;
+        unpack_from(stack, context, input, 1, offset)
     })?;
-    cmsgpack.define("unpack_limit", |lua, context, (input, limit, offset): (LuaString, i64, Option<i64>)| {
-        unpack_from(lua, context, &input.as_bytes(), limit, offset.unwrap_or(0))
+    cmsgpack.define_native("unpack_limit", |stack, context| {
+        let input = input_argument(stack)?;
+        let limit = integer_argument(stack, 2)?;
+        let offset = offset_argument(stack, 3)?;
+        unpack_from(stack, context, input, limit, offset)
     })
 }
 
-/// Returns the offset of the next value, or -1 at the end, followed by up to `limit` values.
+fn offset_argument(stack: &Stack<'_>, position: i32) -> mlua::Result<i64> {
+    if let Item::Nil = stack.argument(position) { Ok(0) } else { integer_argument(stack, position) }
+}
+
+/// Pushes the offset of the next value, or -1 at the end, followed by up to `limit` values.
 fn unpack_from(
-    lua: &Lua,
+    stack: &mut Stack<'_>,
     context: &Context,
     input: &[u8],
     limit: i64,
     offset: i64,
-) -> mlua::Result<MultiValue> {
+) -> mlua::Result<()> {
     let (Ok(limit), Ok(start)) = (usize::try_from(limit), usize::try_from(offset)) else {
         return fail(format_args!("Invalid request to unpack with offset of {offset} and limit of {limit}."));
     };
     let Some(rest) = input.get(start..) else {
         return fail(format_args!("Start offset {offset} greater than input length {}.", input.len()));
     };
-    let mut decoder = Decoder { lua, context, input: rest };
-    let mut values = decoder.values(limit)?;
+    let mut decoder = Decoder { context, input: rest };
+    decoder.values(stack, limit)?;
     let next = if decoder.input.is_empty() { -1.0 } else { (input.len() - decoder.input.len()) as f64 };
-    values.push_front(Value::Number(next));
-    Ok(values)
+    stack.push_number(next);
+    stack.move_to_front();
+    Ok(())
 }
 
 struct Encoder<'a> {
@@ -67,25 +77,22 @@ impl Encoder<'_> {
         self.write(&bits.to_be_bytes()[8 - width..])
     }
 
-    fn value(&mut self, value: &Value, depth: usize) -> mlua::Result<()> {
+    fn value(&mut self, value: Item<'_>, depth: usize) -> mlua::Result<()> {
         self.context.meter.check()?;
         match value {
-            Value::Boolean(boolean) => self.write(&[0xc2 + u8::from(*boolean)]),
-            Value::String(string) => {
-                let bytes = string.as_bytes();
+            Item::Boolean(boolean) => self.write(&[0xc2 + u8::from(boolean)]),
+            Item::String(bytes) => {
                 match bytes.len() as u64 {
                     length @ ..32 => self.write(&[0xa0 | length as u8])?,
                     length @ 32..0x100 => self.tagged(0xd9, length, 1)?,
                     length @ 0x100..0x1_0000 => self.tagged(0xda, length, 2)?,
                     length => self.tagged(0xdb, length, 4)?,
                 }
-                self.write(&bytes)
+                self.write(bytes)
             }
-            Value::Table(table) if depth < MAX_ENCODED_DEPTH => self.table(table, depth + 1),
-            _ => match number(value) {
-                Some(number) => self.number(number),
-                None => self.write(&[0xc0]),
-            },
+            Item::Table(table) if depth < MAX_ENCODED_DEPTH => self.table(table, depth + 1),
+            Item::Number(number) => self.number(number),
+            Item::Table(_) | Item::Nil | Item::Null | Item::Function => self.write(&[0xc0]),
         }
     }
 
@@ -112,7 +119,7 @@ impl Encoder<'_> {
         self.tagged(tag, integer as u64, width)
     }
 
-    fn table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
+    fn table(&mut self, table: Table<'_>, depth: usize) -> mlua::Result<()> {
         let (count, largest) = array_shape(table, self.context)?;
         let is_array = largest == Some(count);
         let (short, long) = if is_array { (0x90, 0xdc) } else { (0x80, 0xde) };
@@ -122,31 +129,30 @@ impl Encoder<'_> {
             count => self.tagged(long + 1, count, 4)?,
         }
         if is_array {
-            (1..=count).try_for_each(|index| self.value(&table.raw_get(index)?, depth))
+            (1..=count).try_for_each(|index| table.element(index, |element| self.value(element, depth)))
         } else {
-            table.for_each(|key: Value, value: Value| {
-                self.value(&key, depth).and_then(|()| self.value(&value, depth))
-            })
+            table.for_each(|key, value| self.value(key, depth).and_then(|()| self.value(value, depth)))
         }
     }
 }
 
+/// Pushes the values that it decodes.
 struct Decoder<'a> {
-    lua: &'a Lua,
     context: &'a Context,
     input: &'a [u8],
 }
 
 impl<'a> Decoder<'a> {
-    fn values(&mut self, limit: usize) -> mlua::Result<MultiValue> {
-        let mut values = MultiValue::new();
-        while !self.input.is_empty() && values.len() < limit {
-            if values.len() >= MAX_RESULTS {
+    fn values(&mut self, stack: &mut Stack<'_>, limit: usize) -> mlua::Result<()> {
+        let mut count = 0;
+        while !self.input.is_empty() && count < limit {
+            if count >= MAX_RESULTS {
                 return fail("too many return values at once; use unpack_one or unpack_limit instead.");
             }
-            values.push_back(self.value(0)?);
+            self.value(stack, 0)?;
+            count += 1;
         }
-        Ok(values)
+        Ok(())
     }
 
     fn take(&mut self, length: usize) -> mlua::Result<&'a [u8]> {
@@ -157,7 +163,7 @@ impl<'a> Decoder<'a> {
         Ok(self.take(width)?.iter().fold(0, |bits, byte| bits << 8 | u64::from(*byte)))
     }
 
-    fn value(&mut self, depth: usize) -> mlua::Result<Value> {
+    fn value(&mut self, stack: &mut Stack<'_>, depth: usize) -> mlua::Result<()> {
         self.context.meter.check()?;
         let tag = self.unsigned(1)? as u8;
         let length = match tag {
@@ -168,33 +174,45 @@ impl<'a> Decoder<'a> {
             0xdb | 0xdd | 0xdf => self.unsigned(4)?,
             _ => 0,
         } as usize;
-        Ok(match tag {
-            ..=0x7f | 0xe0.. => Value::Number((tag as i8).into()),
-            0xc0 => Value::Nil,
-            0xc2 | 0xc3 => Value::Boolean(tag == 0xc3),
-            0xca => Value::Number(f32::from_bits(self.unsigned(4)? as u32).into()),
-            0xcb => Value::Number(f64::from_bits(self.unsigned(8)?)),
-            0xcc..=0xcf => Value::Number(self.unsigned(1 << (tag - 0xcc))? as f64),
+        match tag {
+            ..=0x7f | 0xe0.. => stack.push_number((tag as i8).into()),
+            0xc0 => stack.push_nil(),
+            0xc2 | 0xc3 => stack.push_boolean(tag == 0xc3),
+            0xca => stack.push_number(f32::from_bits(self.unsigned(4)? as u32).into()),
+            0xcb => stack.push_number(f64::from_bits(self.unsigned(8)?)),
+            0xcc..=0xcf => stack.push_number(self.unsigned(1 << (tag - 0xcc))? as f64),
             0xd0..=0xd3 => {
                 let width = 1 << (tag - 0xd0);
                 let unused = 64 - 8 * width;
-                Value::Number(((self.unsigned(width)? << unused) as i64 >> unused) as f64)
+                stack.push_number(((self.unsigned(width)? << unused) as i64 >> unused) as f64)
             }
-            0xa0..=0xbf | 0xd9..=0xdb => Value::String(self.lua.create_string(self.take(length)?)?),
-            0x90..=0x9f | 0xdc | 0xdd => self.table(length, false, depth + 1)?,
-            0x80..=0x8f | 0xde | 0xdf => self.table(length, true, depth + 1)?,
+            0xa0..=0xbf | 0xd9..=0xdb => stack.push_string(self.take(length)?),
+            0x90..=0x9f | 0xdc | 0xdd => self.table(stack, length, false, depth + 1)?,
+            0x80..=0x8f | 0xde | 0xdf => self.table(stack, length, true, depth + 1)?,
             _ => return fail("Bad data format in input."),
-        })
+        }
+        Ok(())
     }
 
     /// Decodes the entries of an array or a map. `length` is untrusted, so it is not used to preallocate the table.
-    fn table(&mut self, length: usize, is_map: bool, depth: usize) -> mlua::Result<Value> {
+    fn table(
+        &mut self,
+        stack: &mut Stack<'_>,
+        length: usize,
+        is_map: bool,
+        depth: usize,
+    ) -> mlua::Result<()> {
         self.context.check_depth(depth)?;
-        let table = self.lua.create_table()?;
+        stack.push_table(0);
         for index in 1..=length {
-            let key = if is_map { self.value(depth)? } else { Value::Number(index as f64) };
-            table.raw_set(key, self.value(depth)?)?;
+            if is_map {
+                self.value(stack, depth)?;
+            } else {
+                stack.push_number(index as f64);
+            }
+            self.value(stack, depth)?;
+            stack.set_entry();
         }
-        Ok(Value::Table(table))
+        Ok(())
     }
 }

@@ -8,6 +8,7 @@ mod structs;
 
 use super::compiler::{self, CompileError, Compiled, Rejection};
 use super::meter::{Meter, Stopped};
+use super::stack::{self, Item, Native, Stack};
 use super::{MAX_SOURCE_BYTES, scalars, sha1_hex};
 use crate::access::Tenant;
 use crate::kv::model::libraries::FUNCTION_FLAGS;
@@ -23,8 +24,6 @@ pub(super) const LIBRARY_NAME: &str = "=user_function";
 const MAX_DEPTH: usize = 128;
 /// Maximum number of values that a function can return, as in Lua 5.1.
 const MAX_RESULTS: usize = 8000;
-/// The largest input that [`Context::convert`] treats as small. At worst, each byte becomes a table.
-const SMALL_INPUT_BYTES: usize = 8 << 10;
 
 /// The state of a virtual machine that is kept outside the Lua heap.
 #[derive(Default)]
@@ -61,23 +60,6 @@ impl Context {
         compiler::compile(source, self.isolates_compiler.get(), self.meter.remaining())
     }
 
-    /// Runs `conversion`, which makes Lua values from an input of `input_bytes`, and must not run Lua code.
-    ///
-    /// While there is a memory limit, `mlua` wraps every allocation in a protected call, which costs more than the
-    /// allocation. So the limit is lifted for a small input, as long as half of the script's memory is unused.
-    pub(super) fn convert<T>(
-        &self,
-        lua: &Lua,
-        input_bytes: usize,
-        conversion: impl FnOnce() -> mlua::Result<T>,
-    ) -> mlua::Result<T> {
-        if input_bytes > SMALL_INPUT_BYTES || lua.used_memory() >= self.low_memory_mark.get() {
-            return conversion();
-        }
-        let _limit = LiftedLimit { lua, bytes: lua.set_memory_limit(0)? };
-        conversion()
-    }
-
     /// Checks that an encoder may append `length` bytes to `output`.
     fn reserve(&self, output: &[u8], length: usize) -> mlua::Result<()> {
         if output.len().saturating_add(length) > self.max_string_bytes.get() {
@@ -108,19 +90,6 @@ impl Context {
     }
 }
 
-/// Restores the memory limit when it is dropped.
-struct LiftedLimit<'a> {
-    lua: &'a Lua,
-    bytes: usize,
-}
-
-impl Drop for LiftedLimit<'_> {
-    fn drop(&mut self) {
-        // This fails only if lifting the limit would have failed too.
-        let _ = self.lua.set_memory_limit(self.bytes);
-    }
-}
-
 /// A table of Rust functions.
 struct Module<'a> {
     lua: &'a Lua,
@@ -129,6 +98,11 @@ struct Module<'a> {
 }
 
 impl Module<'_> {
+    /// Defines a function that uses the stack directly. That pays if it moves many strings or tables.
+    fn define_native(&self, name: &str, function: Native) -> mlua::Result<()> {
+        self.table.raw_set(name, stack::create_function(self.lua, function)?)
+    }
+
     fn define<A: FromLuaMulti, R: IntoLuaMulti>(
         &self,
         name: &str,
@@ -189,8 +163,32 @@ fn fail<T>(message: impl std::fmt::Display) -> mlua::Result<T> {
     Err(mlua::Error::runtime(message))
 }
 
+/// Returns the first argument as a string.
+fn input_argument<'a>(stack: &mut Stack<'a>) -> mlua::Result<&'a [u8]> {
+    stack.string_argument(1).ok_or_else(|| bad_argument(stack, 1, "string (expected string or number)"))
+}
+
+fn integer_argument(stack: &Stack<'_>, position: i32) -> mlua::Result<i64> {
+    match stack.number_argument(position) {
+        Some(number) if number as i64 as f64 == number => Ok(number as i64),
+        Some(_) => Err(bad_argument(stack, position, "i64 (out of range)")),
+        None => Err(bad_argument(stack, position, "i64 (expected number or string coercible to number)")),
+    }
+}
+
+/// Returns an error in the words that `mlua` uses for the other functions.
+fn bad_argument(stack: &Stack<'_>, position: i32, wanted: &str) -> mlua::Error {
+    let actual = stack.argument(position).type_name();
+    mlua::Error::runtime(format_args!("bad argument #{position}: error converting Lua {actual} to {wanted}"))
+}
+
 /// Defines the host functions, which are visible only to the prelude.
 fn define_host(host: &Module<'_>) -> mlua::Result<()> {
+    host.define_native("call", |stack, _| {
+        let has_failed = stack.execute()?;
+        if has_failed { stack.raise() } else { Ok(()) }
+    })?;
+    host.define_native("pcall", |stack, _| stack.execute().map(drop))?;
     host.define("out_of_memory", |_, context, ()| Err::<(), _>(context.meter.stop(Stopped::Memory)))?;
     host.define(
         "is_low_on_memory",
@@ -214,7 +212,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         }
         Ok(())
     })?;
-    // Errors raised by Rust functions are userdata, but scripts expect strings.
+    // Errors raised through `mlua` are userdata, but scripts expect strings.
     host.define("describe", |lua, context, error: Value| match error {
         Value::Error(error) if is_out_of_memory(&error) => Err(context.meter.stop(Stopped::Memory)),
         Value::Error(error) => lua.create_string(message_of(&error)).map(Value::String),
@@ -293,13 +291,17 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
 }
 
 /// Returns the number of entries of `table` and, if all keys are positive integers, the largest key.
-fn array_shape(table: &Table, context: &Context) -> mlua::Result<(usize, Option<usize>)> {
+fn array_shape(table: stack::Table<'_>, context: &Context) -> mlua::Result<(usize, Option<usize>)> {
     let mut count = 0;
     let mut largest = Some(0);
-    table.for_each(|key: Value, _: Value| {
+    table.for_each(|key, _| {
         count += 1;
-        largest =
-            largest.zip(key.as_usize().filter(|index| *index > 0)).map(|(largest, index)| index.max(largest));
+        largest = match key {
+            Item::Number(index) if (1.0..i64::MAX as f64).contains(&index) && index.fract() == 0.0 => {
+                largest.map(|largest| usize::max(largest, index as usize))
+            }
+            _ => None,
+        };
         context.meter.check()
     })?;
     Ok((count, largest))

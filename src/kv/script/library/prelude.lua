@@ -284,24 +284,10 @@ local redis = {
     REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
 }
 globals.redis = redis
-
--- Executes a command in the transaction of the running script.
-local execute
+redis.call, redis.pcall = host.call, host.pcall
 
 local function raise(message)
     error({ err = "ERR " .. message })
-end
-
-function redis.call(...)
-    local reply, failed = execute(...)
-    if failed then
-        error(reply)
-    end
-    return reply
-end
-
-function redis.pcall(...)
-    return (execute(...))
 end
 
 function redis.error_reply(message)
@@ -497,8 +483,8 @@ local function locate(problem)
 end
 
 -- Runs a script. Returns true and its result, or false, what it raised, an error message and a line number.
-local function run(script, executor, ...)
-    execute, line, names, name_count = executor, nil, nil, 0
+local function run(script, ...)
+    line, names, name_count = nil, nil, 0
     raised, registered, is_registered, phase.__index = nil, nil, nil, call_globals
     local succeeded, result = xpcall(script, locate, ...)
     if succeeded then
