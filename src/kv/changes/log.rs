@@ -251,7 +251,7 @@ fn decode_change(
     let (header, logged) = match mutation {
         Mutation::PutValue { header, value } => (header, Some(value)),
         Mutation::Put(header) | Mutation::LinkValue { header, .. } => (header, None),
-        Mutation::Delete => (&[][..], None),
+        Mutation::Delete | Mutation::Patch(_) => (&[][..], None),
     };
     let (meta, _) = record::decode_meta(header)?;
     let size = match change {

@@ -152,7 +152,7 @@ fn version_of(change: Change, mutation: Mutation<'_>) -> Result<u64> {
         Mutation::Put(header) | Mutation::PutValue { header, .. } | Mutation::LinkValue { header, .. } => {
             header
         }
-        Mutation::Delete => &[],
+        Mutation::Delete | Mutation::Patch(_) => &[],
     };
     Ok(decode_meta(header)?.0.version)
 }

@@ -8,8 +8,8 @@ use crate::api::slots::{SlotTable, database_of_slot, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
-use crate::kv::model::Counters;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
+use crate::kv::model::{Counters, delta};
 use crate::kv::txn::{Config, Published};
 use crate::kv::types::archive::HoldCommand;
 use crate::replica::raft::snapshot;
@@ -260,6 +260,8 @@ impl Replay {
             Mutation::Delete => return Ok(None),
             Mutation::Put(value) => value.to_vec(),
             Mutation::PutValue { header, value } => [header, value].concat(),
+            // A transaction writes each page once, so its earlier parts have not changed this one.
+            Mutation::Patch(patch) => delta::apply(self.rows.state().get(row)?.as_deref(), patch)?,
             Mutation::LinkValue { header, source } => {
                 let record = self
                     .before

@@ -11,7 +11,7 @@ use crate::api::slots::SlotTable;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
-use crate::kv::model::{ControlState, Counters, KeyCounts};
+use crate::kv::model::{ControlState, Counters, KeyCounts, delta};
 use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -204,7 +204,7 @@ impl StateMachine for Keyspace {
                     self.applied.counters = Counters::decode(value)?;
                 }
                 EntryItem::Write { row, mutation, .. } => {
-                    let value = materialize(state, payload, mutation)?;
+                    let value = materialize(state, payload, row, mutation)?;
                     slots_changed |= self.refresh(row, value.as_deref())?;
                     rows.changes.push((row.to_vec(), value));
                 }
@@ -326,7 +326,12 @@ impl Keyspace {
 }
 
 /// Returns the contents of a row on this replica after `mutation` is applied.
-fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> Result<Option<Vec<u8>>> {
+fn materialize(
+    state: &dyn State,
+    payload: &Payload,
+    row: &[u8],
+    mutation: Mutation<'_>,
+) -> Result<Option<Vec<u8>>> {
     let corrupt = |detail: &str| Error::new(ErrorCode::Corrupt, detail);
     Ok(Some(match mutation {
         Mutation::Delete => return Ok(None),
@@ -347,6 +352,7 @@ fn materialize(state: &dyn State, payload: &Payload, mutation: Mutation<'_>) -> 
             }
         }
         Mutation::LinkValue { header, source } => linked_record(header, source, state.get(source)?)?,
+        Mutation::Patch(patch) => delta::apply(state.get(row)?.as_deref(), patch)?,
     }))
 }
 

@@ -6,7 +6,7 @@ use super::rows::linked_record;
 use crate::encoding::codec;
 use crate::error::Result;
 use crate::kv::model::entry::{self, EntryItem, Mutation};
-use crate::kv::model::{ControlState, Counters, KeyCount, KeyCounts};
+use crate::kv::model::{ControlState, Counters, KeyCount, KeyCounts, delta};
 use crate::kv::txn::Published;
 use crate::replica::{Position, parse_payload};
 use crate::store::keys::{self, RowKey};
@@ -39,17 +39,25 @@ struct PendingEntry {
 enum Change {
     Delete,
     Put(Range<u32>),
-    PutValue { header: Range<u32>, value: Range<u32> },
-    LinkValue { header: Range<u32>, source: Range<u32> },
+    PutValue {
+        header: Range<u32>,
+        value: Range<u32>,
+    },
+    LinkValue {
+        header: Range<u32>,
+        source: Range<u32>,
+    },
+    /// The result of a [`Mutation::Patch`].
+    Patched(Box<[u8]>),
 }
 
 impl Change {
-    fn of(mutation: Mutation<'_>, payload: &[u8]) -> Change {
+    fn of(row: &[u8], mutation: Mutation<'_>, payload: &[u8], below: &dyn View) -> Result<Change> {
         let range = |part: &[u8]| {
             let start = codec::position(payload, part).unwrap_or_default() as u32;
             start..start + part.len() as u32
         };
-        match mutation {
+        Ok(match mutation {
             Mutation::Delete => Change::Delete,
             Mutation::Put(value) => Change::Put(range(value)),
             Mutation::PutValue { header, value } => {
@@ -58,7 +66,10 @@ impl Change {
             Mutation::LinkValue { header, source } => {
                 Change::LinkValue { header: range(header), source: range(source) }
             }
-        }
+            Mutation::Patch(patch) => {
+                Change::Patched(delta::apply(below.get_shared(row)?.as_deref(), patch)?.into())
+            }
+        })
     }
 }
 
@@ -97,7 +108,7 @@ impl PendingEntries {
             } else if row == keys::CONTROL_ROW {
                 *control = Arc::new(ControlState::decode(value.unwrap_or_default())?);
             }
-            entry.rows.insert(RowKey::from_slice(row), Change::of(mutation, payload));
+            entry.rows.insert(RowKey::from_slice(row), Change::of(row, mutation, payload, &*below)?);
         }
         counters.index = at.index;
         counters.term = at.term;
@@ -144,6 +155,7 @@ impl PendingView {
             Change::Delete => return Ok(None),
             // A slice would keep the whole entry in memory for as long as a reply refers to it.
             Change::Put(value) => Bytes::copy_from_slice(part(value)),
+            Change::Patched(page) => Bytes::copy_from_slice(page),
             Change::PutValue { header, value } => [part(header), part(value)].concat().into(),
             Change::LinkValue { header, source } => {
                 linked_record(part(header), part(source), self.below.get(part(source))?)?.into()

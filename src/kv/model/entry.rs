@@ -149,6 +149,8 @@ pub enum Mutation<'a> {
         #[serde(with = "serde_bytes")]
         source: &'a [u8],
     },
+    /// A page, as a delta from the contents that its row had before this entry.
+    Patch(#[serde(with = "serde_bytes")] &'a [u8]),
 }
 
 impl EntryItem<'_> {

@@ -6,6 +6,7 @@ mod control;
 mod cost;
 mod counters;
 mod database;
+pub(super) mod delta;
 pub mod entry;
 mod failure;
 pub mod glob;

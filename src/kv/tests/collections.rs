@@ -423,3 +423,31 @@ fn fields_expire_as_in_a_model() {
         assert_eq!((garbage(&group), group.machine.publish().counters.expiring), (0, 0), "seed {seed}");
     }
 }
+
+#[test]
+fn field_ttls_in_a_large_hash_log_less_than_a_page() {
+    let mut group = Group::new();
+    let page_bytes = Config::default().tree.page;
+    let fill = |number| command(&format!("HSETEX hash EX {} FIELDS 1 user:{number} online", 1000 + number));
+    group.multi((0..2000).map(fill)).unwrap();
+    let lines = [
+        "HSETEX hash EX 5000 FIELDS 1 NAME away",
+        "HEXPIRE hash RANDOM FIELDS 1 NAME",
+        "HGETEX hash EX 6000 FIELDS 1 NAME",
+        "HPERSIST hash FIELDS 1 NAME",
+    ];
+    for line in lines {
+        // A page that is split off is logged whole, so only the average is small.
+        let mut logged = 0;
+        for number in 1..=50 {
+            let line = line.replace("NAME", &format!("user:{}", number * 37));
+            group.run(command(&line.replace("RANDOM", &(1000 + number * 731 % 2000).to_string())));
+            logged += group.entry_bytes;
+        }
+        assert!(logged < 50 * page_bytes, "{line} logged {logged} bytes");
+    }
+    group.clean_up_after(1_000_500);
+    assert!((1..page_bytes).contains(&group.entry_bytes), "the expiry logged {} bytes", group.entry_bytes);
+    assert_eq!(group.run(command("HLEN hash")), Reply::Integer(1999));
+    assert_eq!(garbage(&group), 0);
+}

@@ -11,9 +11,10 @@ use crate::api::slots::{HASH_SLOT_COUNT, database_of_slot};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation};
-use crate::kv::model::{DatabaseCounts, KeyCount, Notification};
+use crate::kv::model::{DatabaseCounts, KeyCount, Notification, delta};
 use crate::kv::tree::Page;
 use crate::store::keys::RowKey;
+use crate::store::state::View;
 use foldhash::HashMap;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -82,9 +83,18 @@ struct Write {
     superseded: bool,
 }
 
+/// How a changed page is logged. Either way, it counts toward the size of its transaction as a whole.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageLogging {
+    Whole,
+    /// As a [`Mutation::Patch`]. That takes far fewer bytes, but makes every replica read the page.
+    Delta,
+}
+
 /// The latest image of a page.
 #[derive(Debug)]
 struct PageWrite {
+    logging: PageLogging,
     /// `None` if the page is deleted.
     page: Option<Page>,
     /// The number of transactions that were committed before the one that wrote it.
@@ -156,15 +166,26 @@ impl Overlay {
         self.committed.payload + self.committed.sizes.page_bytes
     }
 
-    /// Returns the entry. There must be no current transaction, and the rows cannot be read afterwards.
-    pub fn take_payload(&mut self) -> Result<Vec<u8>> {
+    /// Returns the entry. There must be no current transaction, and the rows cannot be read afterwards. `before` has the
+    /// rows to which the entry will be applied.
+    pub fn take_payload(&mut self, before: &dyn View) -> Result<Vec<u8>> {
         let mut payload = std::mem::take(&mut self.payload);
         if !self.pages.is_empty() {
             let mut pages: Vec<_> = self.pages.drain().collect();
             pages.sort_unstable_by(|left, right| left.0.cmp(&right.0));
             payload.reserve(self.sizes.page_bytes + 256);
-            for (row, PageWrite { page, .. }) in pages {
-                let mutation = page.as_ref().map_or(Mutation::Delete, |page| Mutation::Put(page.bytes()));
+            for (row, PageWrite { page, logging, .. }) in pages {
+                let patch = match (&page, logging) {
+                    (Some(page), PageLogging::Delta) => {
+                        before.get_shared(&row)?.and_then(|old| delta::between(&old, page.bytes()))
+                    }
+                    _ => None,
+                };
+                let mutation = match (&page, &patch) {
+                    (None, _) => Mutation::Delete,
+                    (Some(page), None) => Mutation::Put(page.bytes()),
+                    (Some(_), Some(patch)) => Mutation::Patch(patch),
+                };
                 EntryItem::Write { row: &row, mutation, change: None }.append_to(&mut payload)?;
             }
         }
@@ -230,6 +251,7 @@ impl Overlay {
             (Mutation::LinkValue { header, source }, record) => {
                 Contents::Link { header, source, record: record.as_deref().unwrap_or_default() }
             }
+            (Mutation::Patch(_), _) => unreachable!("pages are kept apart from the writes"),
         };
         (row, contents)
     }
@@ -306,8 +328,8 @@ impl Overlay {
     }
 
     /// Writes or deletes a page. Only [`Overlay::page`] can read it.
-    pub fn write_page(&mut self, row: RowKey, page: Option<Page>) {
-        let write = PageWrite { page, transaction: self.transactions };
+    pub fn write_page(&mut self, row: RowKey, page: Option<Page>, logging: PageLogging) {
+        let write = PageWrite { logging, page, transaction: self.transactions };
         let size = write.size(&row);
         let replaced = self.pages.insert(row.clone(), write);
         let replaced_size = replaced.as_ref().map_or(0, |replaced| replaced.size(&row));

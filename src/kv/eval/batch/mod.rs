@@ -536,7 +536,7 @@ impl Evaluator<Keyspace> for Batch<'_> {
         if !self.has_effects && !self.environment.saw_unlogged_expiry.get() {
             return Ok(Proposal::default());
         }
-        let mut payload = self.overlay.take_payload()?;
+        let mut payload = self.overlay.take_payload(self.environment.view)?;
         self.append_derived_rows(&mut payload)?;
         self.hints.expected_entry_bytes = payload.len().min(MAX_PREALLOCATED_BYTES);
         let (_, body) = parse_payload(&payload, entry::FORMAT)?;

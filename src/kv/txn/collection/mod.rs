@@ -15,6 +15,7 @@ pub(in crate::kv) mod members;
 mod trees;
 
 use super::Txn;
+use super::overlay::PageLogging;
 use super::records::KeyEntry;
 use crate::encoding::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
@@ -137,6 +138,11 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         if S::TYPE == ValueType::SortedSet { Sizes { page: sizes.page / 2, ..sizes } } else { sizes }
     }
 
+    /// Changing the TTL of a field changes a few bytes in each page on three paths through the tree.
+    fn page_logging() -> PageLogging {
+        if S::TYPE == ValueType::Hash { PageLogging::Delta } else { PageLogging::Whole }
+    }
+
     /// Returns whether the collection already existed when it was opened.
     pub fn exists(&self) -> bool {
         self.exists
@@ -165,7 +171,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             txn.require_disk_space();
         }
         let bytes = self.members.size() + self.tree.size()?;
-        let root = txn.save_tree(self.entry.slot(), self.tree)?;
+        let root = txn.save_tree(self.entry.slot(), self.tree, Self::page_logging())?;
         let layout = Layout { tables: self.members.finish(txn)?, root };
         let header = codec::encode(&layout).map_err(encoding_error)?;
         let layout_bytes = header.len();
@@ -206,7 +212,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
     /// Deletes the key and all of its rows.
     pub(crate) fn destroy(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         txn.delete(&self.entry, Change::Delete)?;
-        let root = txn.save_tree(self.entry.slot(), self.tree)?;
+        let root = txn.save_tree(self.entry.slot(), self.tree, Self::page_logging())?;
         txn.drop_tree(self.entry.slot(), &root)?;
         self.members.clear(txn)
     }

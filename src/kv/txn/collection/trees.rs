@@ -4,6 +4,7 @@ use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::kv::tree::{Page, PageStore, Reference, Root, Total, Tree, TreeId};
 use crate::kv::txn::Txn;
+use crate::kv::txn::overlay::PageLogging;
 use crate::kv::txn::reclaim::garbage::Dropped;
 use crate::store::keys;
 use crate::store::record::Meta;
@@ -34,20 +35,26 @@ impl Txn<'_> {
         Ok(self.view().get_shared(&row)?.and_then(|bytes| Page::parse(bytes).ok()))
     }
 
-    fn put_page(&mut self, tree: TreeId, number: u64, page: Option<Page>) -> Result<(), Failure> {
-        self.overlay.write_page(keys::page(tree.slot, tree.number, number), page);
+    fn put_page(
+        &mut self,
+        tree: TreeId,
+        number: u64,
+        page: Option<Page>,
+        logging: PageLogging,
+    ) -> Result<(), Failure> {
+        self.overlay.write_page(keys::page(tree.slot, tree.number, number), page, logging);
         self.check_written(0)
     }
 
     /// Writes the changes of a tree in `slot`, and returns its root.
-    pub(super) fn save_tree(&mut self, slot: u16, tree: Tree) -> Result<Root, Failure> {
+    pub(super) fn save_tree(&mut self, slot: u16, tree: Tree, logging: PageLogging) -> Result<Root, Failure> {
         let (root, changes) = tree.finish(|| self.next_version());
         let tree = TreeId { slot, number: root.id };
         if changes.has_new_elements {
             self.require_disk_space();
         }
         for (number, page) in changes.pages {
-            self.put_page(tree, number, page)?;
+            self.put_page(tree, number, page, logging)?;
         }
         for overflow in changes.released {
             self.budget.charge_row()?;
@@ -93,7 +100,7 @@ impl Txn<'_> {
         stack: &mut Vec<u64>,
     ) -> Result<(u32, u64), Failure> {
         let page = self.find_page(tree, number)?.unwrap_or_default();
-        self.put_page(tree, number, None)?;
+        self.put_page(tree, number, None, PageLogging::Whole)?;
         let bytes = if page.level() == 0 { page.total().unwrap_or_default().bytes } else { 0 };
         Ok((self.release_references(tree, &page, stack)?, bytes))
     }
@@ -132,7 +139,7 @@ impl Txn<'_> {
                 Reference::Page(number) => {
                     let page = self.page(source, number)?;
                     stack.extend(page.references()?);
-                    self.put_page(copy, number, Some(page))?;
+                    self.put_page(copy, number, Some(page), PageLogging::Whole)?;
                 }
                 Reference::Overflow(overflow) => {
                     let row = |tree: TreeId| keys::overflow(tree.slot, tree.number, overflow.number);

@@ -187,7 +187,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let mut view = snapshot.view.clone();
         for InFlight { position, payload, .. } in &self.in_flight {
             let Some(payload) = payload else { unreachable!("entry {} is a barrier", position.index) };
-            view = self.machine.look_ahead(view, *position, payload)?;
+            view =
+                self.machine.look_ahead(view, *position, payload).map_err(|error| self.root_cause(error))?;
         }
         let mut batch = self.machine.begin_batch(&*view, context);
         let responses = self.queue.fill(&mut batch, &cutoff, elapsed_us, &mut self.outputs.responses);
