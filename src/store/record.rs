@@ -37,6 +37,8 @@ const FORMAT_EXPIRING_FIELDS: u8 = 5;
 const POINTER_SIZE: usize = 12;
 /// Encoded size of a value's size, upload number and chunk size.
 const CHUNK_LAYOUT_SIZE: usize = 20;
+/// The totals of a collection and its [`FieldExpiry`] rarely take more bytes than this.
+const USUAL_TOTALS_SIZE: usize = 32;
 /// Size of the header without the content type's text.
 const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
 
@@ -238,7 +240,8 @@ pub fn checksum(value: &[u8]) -> u32 {
 /// `meta.content_type` must be at most 65535 bytes long.
 pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     let content_type = &meta.content_type.as_bytes()[..meta.content_type.len().min(usize::from(u16::MAX))];
-    let mut row = Vec::with_capacity(HEADER_SIZE + content_type.len() + 4 + value.len());
+    let spare = if meta.collection.is_some() { USUAL_TOTALS_SIZE } else { 4 };
+    let mut row = Vec::with_capacity(HEADER_SIZE + content_type.len() + spare + value.len());
     row.push(match meta {
         Meta { indirect: true, .. } => FORMAT_INDIRECT,
         Meta { chunks: Some(_), .. } => FORMAT_CHUNKED,

@@ -331,7 +331,7 @@ impl Overlay {
     pub fn write_page(&mut self, row: RowKey, page: Option<Page>, logging: PageLogging) {
         let write = PageWrite { logging, page, transaction: self.transactions };
         let size = write.size(&row);
-        let replaced = self.pages.insert(row.clone(), write);
+        let replaced = self.pages.insert(RowKey::from_slice(&row), write);
         let replaced_size = replaced.as_ref().map_or(0, |replaced| replaced.size(&row));
         self.sizes.page_bytes = self.sizes.page_bytes + size - replaced_size;
         self.sizes.pending_bytes += size as u64;

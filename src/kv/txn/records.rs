@@ -103,10 +103,10 @@ impl<'k> KeyEntry<'k> {
     }
 
     /// Returns the value stored in a collection's header, after verifying its checksum.
-    pub fn collection_state(&self) -> Result<Blob, Failure> {
+    pub fn collection_state(&self) -> Result<&Blob, Failure> {
         match self.live() {
             Some(Stored { meta, body: Body::Inline(state), .. }) if checksum(state) == meta.checksum => {
-                Ok(state.clone())
+                Ok(state)
             }
             _ => {
                 Err(Error::new(ErrorCode::Corrupt, "a collection header does not match its checksum").into())
@@ -415,15 +415,18 @@ impl Txn<'_> {
         self.replace(entry, meta, Body::Inline(Blob::default()), Change::Set)
     }
 
-    /// Stores the header of a collection.
+    /// Stores the header of a collection, and returns its version.
     pub fn store_header(
         &mut self,
         entry: &KeyEntry<'_>,
-        meta: Meta,
-        header: Blob,
+        mut meta: Meta,
+        header: &[u8],
         change: Change,
-    ) -> Result<(), Failure> {
-        self.replace(entry, meta, Body::Inline(header), change).map(drop)
+    ) -> Result<u64, Failure> {
+        self.prepare_replacement(entry, &mut meta)?;
+        self.budget.charge_work(header.len() as u64)?;
+        self.write_record(entry, Contents::Row(&record::encode(&meta, header)), change)?;
+        Ok(meta.version)
     }
 
     /// Changes the expiry time of a key, if it exists. If the time is in the past, the key is deleted.
@@ -482,7 +485,7 @@ impl Txn<'_> {
         let Some(Stored { mut meta, mut body, .. }) = source.live().cloned() else { return Ok(()) };
         let slots @ (from, to) = (source.slot(), destination.slot());
         if meta.collection.is_some() {
-            let header = self.copy_collection(&meta, &source.collection_state()?, slots)?;
+            let header = self.copy_collection(&meta, source.collection_state()?, slots)?;
             meta.checksum = checksum(&header);
             body = Body::Inline(header);
         } else if let Some(layout) = &mut meta.chunks {
@@ -552,6 +555,40 @@ impl Txn<'_> {
         body: Body,
         change: Change,
     ) -> Result<u64, Failure> {
+        if meta.collection.is_some()
+            && let Body::Inline(header) = &body
+        {
+            return self.store_header(entry, meta, header, change);
+        }
+        self.prepare_replacement(entry, &mut meta)?;
+
+        // Write the record, with its value or a link to it.
+        let header = record::encode(&meta, &[]);
+        let assembled;
+        let contents = match &body {
+            Body::Inline(_) if meta.chunks.is_some() => Contents::Row(&header),
+            Body::Inline(value) => {
+                // No data is copied if this batch already wrote the value and only its metadata changes.
+                let is_shared = value.len() > MAX_COPIED_VALUE_BYTES
+                    && matches!(self.overlay.get(&entry.row),
+                        Some(Contents::LargeValue { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));
+                self.budget.charge_work(if is_shared { 0 } else { value.len() as u64 })?;
+                Contents::of_value(&header, value)
+            }
+            Body::Indirect { row, record } => {
+                assembled = link(&header, row, record)?;
+                Contents::Link { header: &header, source: row, record: &assembled }
+            }
+        };
+        let is_link = matches!(contents, Contents::Link { .. });
+        let change = if is_link { Change::Linked { size: meta.size } } else { change };
+        self.write_record(entry, contents, change)?;
+        Ok(meta.version)
+    }
+
+    /// Gives `meta` a new version, and does the bookkeeping for replacing the record of `entry` with it.
+    #[inline(always)]
+    fn prepare_replacement(&mut self, entry: &KeyEntry<'_>, meta: &mut Meta) -> Result<(), Failure> {
         self.check_lock(entry.key)?;
         meta.version = self.next_version();
         meta.modified = self.wall_clock();
@@ -572,36 +609,18 @@ impl Txn<'_> {
         if !entry.exists() {
             self.notify(NotifyFlags::NEW, "new", entry.key)?;
         }
-        self.update_indexes(entry.key, entry.stored_meta(), Some(&meta))?;
+        self.update_indexes(entry.key, entry.stored_meta(), Some(meta))
+    }
 
-        // Write the record, with its value or a link to it.
-        let header = record::encode(&meta, &[]);
-        let assembled;
-        let contents = match &body {
-            Body::Inline(_) if meta.chunks.is_some() => Contents::Row(&header),
-            Body::Inline(state) if meta.collection.is_some() => {
-                self.budget.charge_work(state.len() as u64)?;
-                assembled = [&header[..], &state[..]].concat();
-                Contents::Row(&assembled)
-            }
-            Body::Inline(value) => {
-                // No data is copied if this batch already wrote the value and only its metadata changes.
-                let is_shared = value.len() > MAX_COPIED_VALUE_BYTES
-                    && matches!(self.overlay.get(&entry.row),
-                        Some(Contents::LargeValue { value: old, .. }) if std::ptr::eq(&old[..], &value[..]));
-                self.budget.charge_work(if is_shared { 0 } else { value.len() as u64 })?;
-                Contents::of_value(&header, value)
-            }
-            Body::Indirect { row, record } => {
-                assembled = link(&header, row, record)?;
-                Contents::Link { header: &header, source: row, record: &assembled }
-            }
-        };
-        let is_link = matches!(contents, Contents::Link { .. });
-        let change = if is_link { Change::Linked { size: meta.size } } else { change };
+    #[inline]
+    fn write_record(
+        &mut self,
+        entry: &KeyEntry<'_>,
+        contents: Contents<'_>,
+        change: Change,
+    ) -> Result<(), Failure> {
         let change = if entry.exists() { change } else { change.as_creation() };
-        self.write(&entry.row, contents, Some(change))?;
-        Ok(meta.version)
+        self.write(&entry.row, contents, Some(change))
     }
 
     /// Releases the chunks or elements of a record. The caller must have just allocated a version.

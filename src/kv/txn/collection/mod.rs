@@ -68,6 +68,7 @@ pub struct Collection<'k, S> {
     pub expires: Option<u64>,
     pub(super) field_expiry: Option<Box<FieldExpiry>>,
     entry: KeyEntry<'k>,
+    slot: u16,
     exists: bool,
     /// What saving it is logged as.
     change: Change,
@@ -100,8 +101,9 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         }
         let (Layout { tables, root }, state) =
             codec::decode(&entry.collection_state()?.0).map_err(|_| malformed())?;
-        let members = Members::open(entry.slot(), space_of(S::TYPE), tables);
-        let tree = Tree::open(entry.slot(), &root, Self::sizes(txn))?;
+        let slot = entry.slot();
+        let members = Members::open(slot, space_of(S::TYPE), tables);
+        let tree = Tree::open(slot, &root, Self::sizes(txn))?;
         let field_expiry = entry.meta().and_then(|meta| meta.field_expiry.clone());
         entry.keep_rows();
         Ok(Collection {
@@ -111,6 +113,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             expires,
             field_expiry,
             entry,
+            slot,
             exists: true,
             change: Change::Set,
         })
@@ -118,8 +121,9 @@ impl<'k, S: HeaderState> Collection<'k, S> {
 
     /// Like [`Collection::replace`], but for a key that has already been looked up.
     pub(crate) fn replacing(txn: &Txn<'_>, entry: KeyEntry<'k>) -> Self {
-        let members = Members::open(entry.slot(), space_of(S::TYPE), Tables::default());
-        let tree = Tree::empty(entry.slot(), Self::sizes(txn));
+        let slot = entry.slot();
+        let members = Members::open(slot, space_of(S::TYPE), Tables::default());
+        let tree = Tree::empty(slot, Self::sizes(txn));
         Collection {
             state: S::default(),
             members,
@@ -127,6 +131,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             expires: None,
             field_expiry: None,
             entry,
+            slot,
             exists: false,
             change: Change::Set,
         }
@@ -171,11 +176,11 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             txn.require_disk_space();
         }
         let bytes = self.members.size() + self.tree.size()?;
-        let root = txn.save_tree(self.entry.slot(), self.tree, Self::page_logging())?;
+        let root = txn.save_tree(self.slot, self.tree, Self::page_logging())?;
         let layout = Layout { tables: self.members.finish(txn)?, root };
         let header = codec::encode(&layout).map_err(encoding_error)?;
         let layout_bytes = header.len();
-        let header = Blob::from(codec::encode_into(&self.state, header).map_err(encoding_error)?);
+        let header = codec::encode_into(&self.state, header).map_err(encoding_error)?;
         let bytes = bytes + (header.len() - layout_bytes) as u64;
         let meta = Meta {
             value_type: S::TYPE,
@@ -186,7 +191,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             collection: Some(CollectionMeta { length, bytes }),
             ..Meta::default()
         };
-        txn.store_header(&self.entry, meta, header, self.change)
+        txn.store_header(&self.entry, meta, &header, self.change).map(drop)
     }
 
     /// Like [`Collection::save`], but also reports `event`. If the key is deleted, that is reported afterwards.
@@ -212,8 +217,8 @@ impl<'k, S: HeaderState> Collection<'k, S> {
     /// Deletes the key and all of its rows.
     pub(crate) fn destroy(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         txn.delete(&self.entry, Change::Delete)?;
-        let root = txn.save_tree(self.entry.slot(), self.tree, Self::page_logging())?;
-        txn.drop_tree(self.entry.slot(), &root)?;
+        let root = txn.save_tree(self.slot, self.tree, Self::page_logging())?;
+        txn.drop_tree(self.slot, &root)?;
         self.members.clear(txn)
     }
 }
