@@ -9,17 +9,16 @@
 //!
 //! A field of a hash that is past its [deadline](super::deadlines) stays until the cleanup removes it, but is hidden.
 
+use super::Collection;
 use super::deadlines::Deadlines;
 use super::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, pick};
 use super::members::Row;
-use super::{Collection, HeaderState};
+use super::packed::{Packed, Place};
 use crate::encoding::codec::Blob;
 use crate::kv::model::entry::Change;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::txn::{KeyEntry, Txn};
-use crate::store::record::ValueType;
-use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
@@ -32,18 +31,6 @@ pub(crate) const MAX_LISTPACK_VALUE: u64 = 64;
 const LISTPACK_SIZE_FACTOR: u64 = 67;
 /// Redis returns a set of up to this many integers in one page.
 const MAX_INTSET_LEN: u64 = 512;
-
-/// The header state. It is empty if the fields are stored in rows.
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Packed<const IS_SET: bool>(Vec<(Blob, Blob)>);
-
-impl<const IS_SET: bool> HeaderState for Packed<IS_SET> {
-    const TYPE: ValueType = if IS_SET { ValueType::Set } else { ValueType::Hash };
-
-    fn len(dictionary: &Collection<'_, Self>) -> u64 {
-        dictionary.state.0.len() as u64 + dictionary.members.len()
-    }
-}
 
 /// A field of a dictionary. The value is read on demand.
 #[derive(Debug, Clone)]
@@ -59,8 +46,8 @@ enum Location {
 }
 
 impl Field {
-    fn packed((name, value): &(Blob, Blob)) -> Field {
-        Field { name: name.clone(), location: Location::Packed(value.clone()) }
+    fn packed((name, value): (Blob, Blob)) -> Field {
+        Field { name, location: Location::Packed(value) }
     }
 
     fn of_row(txn: &Txn<'_>, row: Row) -> Result<Field, Failure> {
@@ -187,14 +174,14 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         self.stored.members.len() == 0
     }
 
-    /// Returns the memory usage of the decoded header, in bytes.
+    /// Returns the memory that the packed fields take once they are decoded, in bytes.
     pub(crate) fn packed_memory(&self) -> u64 {
-        let bytes: usize = self.packed().iter().map(|(name, value)| name.len() + value.len()).sum();
-        (size_of_val(self.packed()) + bytes) as u64
+        (self.packed().len() * size_of::<(Blob, Blob)>() + self.packed().size()) as u64
     }
 
-    fn packed(&self) -> &[(Blob, Blob)] {
-        &self.stored.state.0
+    /// It is empty if the fields are stored in rows.
+    fn packed(&self) -> &Packed<IS_SET> {
+        &self.stored.state
     }
 
     /// Returns all fields in insertion order, if the dictionary is packed or not larger than a listpack can be.
@@ -253,9 +240,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             .then(|| members.into_iter().map(|(_, member)| member).collect()))
     }
 
-    fn packed_index(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<usize>, Failure> {
+    fn find_packed(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Place>, Failure> {
         txn.charge_rows(1)?;
-        Ok(self.packed().iter().position(|(packed, _)| **packed == *name))
+        Ok(self.packed().find(name))
     }
 
     pub(crate) fn get(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<Field>, Failure> {
@@ -263,7 +250,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             return Ok(None);
         }
         if self.is_packed() {
-            return Ok(self.packed_index(txn, name)?.map(|index| Field::packed(&self.packed()[index])));
+            return Ok(self.find_packed(txn, name)?.map(|place| Field::packed(self.packed().get(place))));
         }
         self.stored
             .members
@@ -299,20 +286,30 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     fn insert_packed(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
         txn.require_disk_space();
-        let index = self.packed_index(txn, name)?;
-        let fields = &mut self.stored.state.0;
-        match index {
-            Some(index) => fields[index].1 = value,
+        let place = self.find_packed(txn, name)?;
+        let is_new = place.is_none();
+        let packed = &mut self.stored.state;
+        let size = packed.size() + name.len() + value.len() - place.as_ref().map_or(0, Place::size);
+        if packed.len() + usize::from(is_new) <= MAX_PACKED_FIELDS && size <= txn.config().max_packed_bytes {
+            match place {
+                Some(place) => packed.set_value(place, &value),
+                None => packed.push(name, &value),
+            }
+            return Ok(is_new);
+        }
+
+        // The fields no longer fit, so each gets a row.
+        let packed = std::mem::take(packed);
+        let mut fields: Vec<_> = packed.places().map(|place| packed.get(place)).collect();
+        match fields.iter_mut().find(|(other, _)| other == name) {
+            Some((_, old)) => *old = value,
             None => fields.push((name.clone(), value)),
         }
-        let bytes: usize = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        if fields.len() > MAX_PACKED_FIELDS || bytes > txn.config().max_packed_bytes {
-            for (name, value) in std::mem::take(&mut self.stored.state.0) {
-                let subkey = hashed::subkey(txn, &name)?;
-                self.stored.members.insert(txn, &subkey, value)?;
-            }
+        for (name, value) in fields {
+            let subkey = hashed::subkey(txn, &name)?;
+            self.stored.members.insert(txn, &subkey, value)?;
         }
-        Ok(index.is_none())
+        Ok(is_new)
     }
 
     /// Removes a field, and returns whether it existed.
@@ -324,10 +321,9 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     fn discard(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
         self.deadlines().set(txn, &mut self.stored.tree, name, None)?;
         if self.is_packed() {
-            return Ok(self
-                .packed_index(txn, name)?
-                .map(|index| self.stored.state.0.remove(index))
-                .is_some());
+            let Some(place) = self.find_packed(txn, name)? else { return Ok(false) };
+            self.stored.state.remove(place);
+            return Ok(true);
         }
         let subkey = hashed::subkey(txn, name)?;
         let Some(row) = self.stored.members.get(txn, &subkey)? else { return Ok(false) };
@@ -347,7 +343,10 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     fn packed_fields(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
         txn.charge_rows(self.len())?;
-        self.without_expired(txn, self.packed().iter().map(Field::packed).collect())
+        let packed = self.packed();
+        let mut fields = Vec::with_capacity(packed.len());
+        fields.extend(packed.places().map(|place| Field::packed(packed.get(place))));
+        self.without_expired(txn, fields)
     }
 
     /// Visits the members of a set.

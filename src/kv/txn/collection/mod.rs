@@ -12,6 +12,7 @@ pub(in crate::kv) mod dictionary;
 mod elements;
 pub mod hashed;
 pub(in crate::kv) mod members;
+mod packed;
 mod trees;
 
 use super::Txn;
@@ -23,12 +24,13 @@ use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed
 use crate::kv::tree::{Root, Sizes, Tree};
 use crate::store::keys::Space;
 use crate::store::record::{CollectionMeta, FieldExpiry, Meta, ValueType, checksum};
+use bytes::Bytes;
 use members::{Members, Tables};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The part of a header that is specific to a data type. It is rewritten by every change, so it should be small.
-pub trait HeaderState: Default + Serialize + DeserializeOwned {
+pub trait HeaderState: Default + HeaderEncoding {
     /// The type of the key.
     const TYPE: ValueType;
     /// Whether the key continues to exist when its length is zero.
@@ -36,6 +38,26 @@ pub trait HeaderState: Default + Serialize + DeserializeOwned {
 
     /// Returns the number of elements, or the number of bytes in a string.
     fn len(collection: &Collection<'_, Self>) -> u64;
+}
+
+/// How a [`HeaderState`] is stored.
+pub trait HeaderEncoding: Sized {
+    /// Decodes the value of a header. Returns `None` if it is malformed.
+    fn decode_header(header: &Bytes) -> Option<(Layout, Self)>;
+
+    /// Appends the state to an encoded [`Layout`].
+    fn append_to(&self, header: Vec<u8>) -> postcard::Result<Vec<u8>>;
+}
+
+impl<S: Serialize + DeserializeOwned> HeaderEncoding for S {
+    #[inline]
+    fn decode_header(header: &Bytes) -> Option<(Layout, S)> {
+        codec::decode(header).ok()
+    }
+
+    fn append_to(&self, header: Vec<u8>) -> postcard::Result<Vec<u8>> {
+        codec::encode_into(self, header)
+    }
 }
 
 /// Locates the rows of a collection.
@@ -100,7 +122,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
             return Err(CommandError::WRONG_TYPE.into());
         }
         let (Layout { tables, root }, state) =
-            codec::decode(&entry.collection_state()?.0).map_err(|_| malformed())?;
+            S::decode_header(&entry.collection_state()?.0).ok_or_else(malformed)?;
         let slot = entry.slot();
         let members = Members::open(slot, space_of(S::TYPE), tables);
         let tree = Tree::open(slot, &root, Self::sizes(txn))?;
@@ -180,7 +202,7 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         let layout = Layout { tables: self.members.finish(txn)?, root };
         let header = codec::encode(&layout).map_err(encoding_error)?;
         let layout_bytes = header.len();
-        let header = codec::encode_into(&self.state, header).map_err(encoding_error)?;
+        let header = self.state.append_to(header).map_err(encoding_error)?;
         let bytes = bytes + (header.len() - layout_bytes) as u64;
         let meta = Meta {
             value_type: S::TYPE,
