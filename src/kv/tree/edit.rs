@@ -1,12 +1,12 @@
 //! Insertion and removal. Each rewrites the pages between the root and the leaves that it changes, because they all
 //! hold counts.
 
-use super::page::{BranchCell, LeafCell, Overflow, Page, Separator, Total, encode};
+use super::page::{BranchCell, LeafCell, Overflow, Page, Separator, Total};
 use super::{PageStore, Tree, locate_rank};
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
 use crate::store::record::checksum;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::ops::Range;
 
 /// Where an element is written.
@@ -46,13 +46,6 @@ struct Written {
     edges: Edges,
 }
 
-/// One or two encoded cells.
-type Cells = SmallVec<[Vec<u8>; 2]>;
-
-fn slices(cells: &Cells) -> SmallVec<[&[u8]; 2]> {
-    cells.iter().map(Vec::as_slice).collect()
-}
-
 impl Tree {
     /// Inserts an element without a key, so that it has `rank`.
     pub fn insert(&mut self, store: &dyn PageStore, rank: u64, value: Blob) -> Result<(), Failure> {
@@ -85,7 +78,8 @@ impl Tree {
         if ranks.is_empty() {
             return Ok(());
         }
-        let (root, removed) = self.cut(store, (&self.root.clone(), self.len), ranks.clone(), Edges::BOTH)?;
+        let root = std::mem::take(&mut self.root);
+        let (root, removed) = self.cut(store, (&root, self.len), ranks.clone(), Edges::BOTH)?;
         if cfg!(feature = "internals") {
             assert_eq!(removed.count, ranks.end - ranks.start, "a cut removes other elements than it should");
         }
@@ -100,9 +94,8 @@ impl Tree {
         key: &[u8],
         value: Blob,
     ) -> Result<(), Failure> {
-        let added = Total { count: 1, bytes: (key.len() + value.len()) as u64 };
         let cell = if key.len() + value.len() <= self.sizes.element {
-            encode(&LeafCell { key, value: &value, overflow: None })
+            LeafCell { key, value: &value, overflow: None }
         } else {
             let (prefix, rest) = key.split_at(key.len().min(self.sizes.key_prefix));
             let key_bytes = rest.len() as u32;
@@ -112,11 +105,11 @@ impl Tree {
                 Overflow { number: self.allocate(), key_bytes, value_bytes, checksum: checksum(&row) };
             self.unsaved_bytes += overflow.size();
             self.changes.overflow.insert(overflow.number, (row, overflow.checksum));
-            encode(&LeafCell { key: prefix, value: &[], overflow: Some(overflow) })
+            LeafCell { key: prefix, value: &[], overflow: Some(overflow) }
         };
         self.changes.has_new_elements = true;
-        let root = self.root.clone();
-        let written = self.write_below(store, (&root, self.len), target, (&cell, added), Edges::BOTH)?;
+        let root = std::mem::take(&mut self.root);
+        let written = self.write_below(store, (&root, self.len), target, &cell, Edges::BOTH)?;
         self.len += 1 - written.replaced.count;
         self.set_root(store, written.page, written.edges)
     }
@@ -126,7 +119,7 @@ impl Tree {
         store: &dyn PageStore,
         (page, count): (&Page, u64),
         target: Target<'_>,
-        element @ (cell, added): (&[u8], Total),
+        cell: &LeafCell<'_>,
         edges: Edges,
     ) -> Result<Written, Failure> {
         if page.level() == 0 {
@@ -139,7 +132,7 @@ impl Tree {
                 },
             };
             let replaced = self.release_cells(page, range.clone())?;
-            let page = page.splice(range.clone(), &[cell]);
+            let page = page.splice(range.clone(), &[*cell]);
             return Ok(Written { edges: edges.of_cell(&page, range.start), page, replaced });
         }
         let (index, target) = match target {
@@ -154,19 +147,26 @@ impl Tree {
         let child = page.branch_cell(index)?;
         let loaded = self.load(store, page, child.page)?;
         let edges = edges.of_cell(page, index);
-        let written = self.write_below(store, (&loaded, child.total.count), target, element, edges)?;
-        let total = child.total + added - written.replaced;
-        let cells = self.store_child(BranchCell { total, ..child }, written.page, written.edges)?;
-        Ok(Written { page: page.splice(index..index + 1, &slices(&cells)), ..written })
+        let written = self.write_below(store, (&loaded, child.total.count), target, cell, edges)?;
+        let total = child.total + cell.total() - written.replaced;
+        let page = self.store_child(
+            (page, index..index + 1),
+            BranchCell { total, ..child },
+            written.page,
+            written.edges,
+        )?;
+        Ok(Written { page, ..written })
     }
 
-    /// Stores the page of `child`, and returns its cell. Returns two cells if the page had to be split.
+    /// Stores the page of `child`, and splits it if necessary. Returns a copy of `parent` with the resulting cells
+    /// in place of `range`.
     fn store_child(
         &mut self,
+        (parent, range): (&Page, Range<usize>),
         child: BranchCell<'_>,
         page: Page,
         inserted_at: Edges,
-    ) -> Result<Cells, Failure> {
+    ) -> Result<Page, Failure> {
         if cfg!(feature = "internals") {
             assert_eq!(page.total().ok(), Some(child.total), "a cell miscounts its child");
         }
@@ -174,7 +174,7 @@ impl Tree {
         let min_cells = if page.level() == 0 { 2 } else { 4 };
         if page.size() <= self.sizes.page || page.len() < min_cells {
             self.set_page(child.page, Some(page));
-            return Ok(smallvec![encode(&child)]);
+            return Ok(parent.splice(range, &[child]));
         }
         // A tree that grows at one end leaves full pages behind.
         let middle = match inserted_at {
@@ -192,9 +192,9 @@ impl Tree {
         };
         let right =
             BranchCell { total: page.total_of(middle..page.len())?, page: self.allocate(), separator };
-        self.set_page(child.page, Some(page.splice(middle..page.len(), &[])));
-        self.set_page(right.page, Some(page.splice(0..middle, &[])));
-        Ok(smallvec![encode(&BranchCell { total: child.total - right.total, ..child }), encode(&right)])
+        self.set_page(child.page, Some(page.without(middle..page.len())));
+        self.set_page(right.page, Some(page.without(0..middle)));
+        Ok(parent.splice(range, &[BranchCell { total: child.total - right.total, ..child }, right]))
     }
 
     /// Removes `ranks` from a page of `count` elements. Returns the new page, and what was removed.
@@ -208,11 +208,11 @@ impl Tree {
         if page.level() == 0 {
             let range = ranks.start as usize..ranks.end as usize;
             let removed = self.release_cells(page, range.clone())?;
-            return Ok((page.splice(range, &[]), removed));
+            return Ok((page.without(range), removed));
         }
         let (start, mut first) = locate_rank(page, count, ranks.start)?;
         let mut end = start;
-        let mut kept = Cells::new();
+        let mut kept = SmallVec::<[BranchCell<'_>; 2]>::new();
         let mut removed = Total::default();
         while first < ranks.end {
             let child = page.branch_cell(end)?;
@@ -229,13 +229,13 @@ impl Tree {
                     assert_eq!(rest.total().ok(), Some(child.total - cut), "a cell miscounts its child");
                 }
                 self.set_page(child.page, Some(rest));
-                kept.push(encode(&BranchCell { total: child.total - cut, ..child }));
+                kept.push(BranchCell { total: child.total - cut, ..child });
                 removed = removed + cut;
             }
             first += child.total.count;
             end += 1;
         }
-        let mut page = page.splice(start..end, &slices(&kept));
+        let mut page = page.splice(start..end, &kept);
         for index in (start..start + kept.len()).rev() {
             // The page at the head of a queue is about to become empty anyway.
             if let Edges { first: false, last: false } = edges.of_cell(&page, index) {
@@ -264,15 +264,14 @@ impl Tree {
             }
             let kept = branch.branch_cell(index)?;
             let merged = branch.branch_cell(index + 1)?;
-            let first = match right.level() {
-                0 => right.cell(0).to_vec(),
-                _ => encode(&BranchCell { separator: merged.separator, ..right.branch_cell(0)? }),
-            };
-            let cells = std::iter::once(&first[..]).chain((1..right.len()).map(|index| right.cell(index)));
-            self.set_page(kept.page, Some(left.splice(left.len()..left.len(), &cells.collect::<Vec<_>>())));
+            let mut page = left.splice(left.len()..left.len(), &right.cells(0..right.len()));
+            if page.level() > 0 {
+                page = page.with_separator(left.len(), merged.separator)?;
+            }
+            self.set_page(kept.page, Some(page));
             self.set_page(merged.page, None);
-            let cell = encode(&BranchCell { total: kept.total + merged.total, ..kept });
-            return Ok(branch.splice(index..index + 2, &[&cell]));
+            let cell = BranchCell { total: kept.total + merged.total, ..kept };
+            return Ok(branch.splice(index..index + 2, &[cell]));
         }
         Ok(branch)
     }
@@ -288,13 +287,16 @@ impl Tree {
             let level = root.level().checked_add(1).ok_or_else(malformed)?;
             let child =
                 BranchCell { total: root.total()?, page: self.allocate(), separator: Separator::default() };
-            root = Page::of_cells(level, &slices(&self.store_child(child, root, inserted_at)?));
+            root = self.store_child((&Page::of_cells(level, &[child]), 0..1), child, root, inserted_at)?;
         }
         while root.level() > 0 && root.len() == 1 {
             let number = root.branch_cell(0)?.page;
-            let Some(child) = Some(self.load(store, &root, number)?).filter(fits) else { break };
+            let child = self.load(store, &root, number)?;
+            if !fits(&child) {
+                break;
+            }
             self.set_page(number, None);
-            root = child;
+            root = child.into_owned();
         }
         if cfg!(feature = "internals") {
             assert_eq!(

@@ -10,6 +10,7 @@
 //! - Removing a range *detaches* the subtrees that it covers without visiting them.
 //!
 //! A [`Tree`] reads through a [`PageStore`], and keeps its changes in memory until [`Tree::finish`] returns them.
+//! It must be discarded if a change fails.
 
 mod check;
 mod edit;
@@ -24,6 +25,7 @@ use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Order, malformed};
 use page::LeafCell;
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
@@ -58,7 +60,7 @@ pub struct TreeId {
 /// The rows of all trees.
 pub trait PageStore {
     /// Reads a page, which must exist.
-    fn page(&self, tree: TreeId, number: u64) -> Result<Page, Failure>;
+    fn page(&self, tree: TreeId, number: u64) -> Result<Cow<'_, Page>, Failure>;
 
     /// Reads an overflow row, which must exist.
     fn overflow(&self, tree: TreeId, number: u64) -> Result<Blob, Failure>;
@@ -171,6 +173,9 @@ impl Element<'_> {
     }
 }
 
+/// The index of a key in a leaf, or the index that it would have.
+type Found = Result<usize, usize>;
+
 type Visitor<'a> = dyn FnMut(&Element<'_>) -> Result<ControlFlow<()>, Failure> + 'a;
 
 impl Tree {
@@ -204,7 +209,7 @@ impl Tree {
     pub fn finish(self, new_id: impl FnOnce() -> u64) -> (Root, Changes) {
         let has_rows = !self.changes.pages.is_empty() || !self.changes.overflow.is_empty();
         let id = if self.id.number == 0 && has_rows { new_id() } else { self.id.number };
-        let page = if self.len == 0 { Blob::default() } else { Blob(self.root.bytes().clone()) };
+        let page = if self.len == 0 { Blob::default() } else { Blob(self.root.into_bytes()) };
         (Root { id, last_number: self.last_number, page }, self.changes)
     }
 
@@ -315,13 +320,13 @@ impl Tree {
     }
 
     /// Returns the leaf in which `key` belongs, the rank of its first element, and the result of searching it.
-    fn descend(
-        &self,
-        store: &dyn PageStore,
+    fn descend<'a>(
+        &'a self,
+        store: &'a dyn PageStore,
         key: &[u8],
-    ) -> Result<(Page, u64, Result<usize, usize>), Failure> {
+    ) -> Result<(Cow<'a, Page>, u64, Found), Failure> {
         store.charge(self.unsaved_bytes)?;
-        let mut page = self.root.clone();
+        let mut page = Cow::Borrowed(&self.root);
         let mut count = self.len;
         let mut first = 0;
         while page.level() > 0 {
@@ -342,12 +347,7 @@ impl Tree {
         Ok((page, first, found))
     }
 
-    fn search_leaf(
-        &self,
-        store: &dyn PageStore,
-        leaf: &Page,
-        key: &[u8],
-    ) -> Result<Result<usize, usize>, Failure> {
+    fn search_leaf(&self, store: &dyn PageStore, leaf: &Page, key: &[u8]) -> Result<Found, Failure> {
         let mut low = 0;
         let mut high = leaf.len();
         while low < high {
@@ -393,9 +393,14 @@ impl Tree {
     }
 
     /// Reads a child of `parent`.
-    fn load(&self, store: &dyn PageStore, parent: &Page, number: u64) -> Result<Page, Failure> {
+    fn load<'s>(
+        &self,
+        store: &'s dyn PageStore,
+        parent: &Page,
+        number: u64,
+    ) -> Result<Cow<'s, Page>, Failure> {
         let page = match self.changes.pages.get(&number) {
-            Some(unsaved) => unsaved.clone().ok_or_else(malformed)?,
+            Some(unsaved) => Cow::Owned(unsaved.clone().ok_or_else(malformed)?),
             None => store.page(self.id, number)?,
         };
         // This rules out cycles.

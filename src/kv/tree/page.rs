@@ -5,17 +5,19 @@
 //! | level | u8 | 0 for a leaf |
 //! | number of cells | u16 | little-endian, like the offsets |
 //! | end offsets | one u16 per cell | relative to the first cell |
-//! | cells | | a [`LeafCell`] or a [`BranchCell`] each, in postcard |
+//! | cells | | a [`LeafCell`] or a [`BranchCell`] each |
+//!
+//! A cell consists of its fields in order. Numbers are LEB128, and a byte string follows its length. This is written by
+//! hand, because serde was the largest cost in profiles.
 
 use crate::kv::model::{Failure, malformed};
 use bytes::Bytes;
-use serde::Serialize;
 use std::ops::{Add, Range, Sub};
 
 const HEADER_BYTES: usize = 3;
 
 /// The number of elements in a subtree, and the size of their keys and values.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Total {
     pub count: u64,
     pub bytes: u64,
@@ -38,25 +40,22 @@ impl Sub for Total {
 }
 
 /// An element.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy)]
 pub struct LeafCell<'a> {
     /// The key, or a prefix of it if there is an overflow row.
-    #[serde(with = "serde_bytes")]
     pub key: &'a [u8],
     /// Empty if there is an overflow row.
-    #[serde(with = "serde_bytes")]
     pub value: &'a [u8],
     pub overflow: Option<Overflow>,
 }
 
 /// Describes a row that holds the rest of an element's key, followed by its value.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy)]
 pub struct Overflow {
     pub number: u64,
     pub key_bytes: u32,
     pub value_bytes: u32,
-    /// The CRC-32 of the row's value.
-    #[serde(with = "postcard::fixint::le")]
+    /// The CRC-32 of the row's value, stored as four little-endian bytes.
     pub checksum: u32,
 }
 
@@ -78,7 +77,7 @@ impl LeafCell<'_> {
 }
 
 /// A child of a branch.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy)]
 pub struct BranchCell<'a> {
     pub total: Total,
     pub page: u64,
@@ -87,10 +86,9 @@ pub struct BranchCell<'a> {
 }
 
 /// Divides the keys of two adjacent subtrees.
-#[derive(Debug, Clone, Copy, Default, Serialize)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct Separator<'a> {
     /// No key on the right is less than this. No key on the left is greater, unless it starts with this.
-    #[serde(with = "serde_bytes")]
     pub key: &'a [u8],
     /// Whether keys on the left may start with `key`. Only the first key on the right can then tell the two apart.
     pub is_partial: bool,
@@ -116,24 +114,103 @@ pub enum Reference {
     Overflow(Overflow),
 }
 
-pub fn encode(cell: &impl Serialize) -> Vec<u8> {
-    // Appending integers and bytes to a vector cannot fail.
-    postcard::to_io(cell, Vec::with_capacity(64)).unwrap_or_default()
+/// Receives the fields of a cell.
+pub(super) trait Output {
+    fn raw(&mut self, bytes: &[u8]);
+
+    fn number(&mut self, number: u64);
+
+    #[inline]
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.number(bytes.len() as u64);
+        self.raw(bytes);
+    }
 }
 
-/// The rest of an encoded cell. It is decoded by hand, because serde was the largest cost in profiles of searches.
+impl Output for Vec<u8> {
+    #[inline]
+    fn raw(&mut self, bytes: &[u8]) {
+        if !bytes.is_empty() {
+            self.extend_from_slice(bytes);
+        }
+    }
+
+    #[inline]
+    fn number(&mut self, mut number: u64) {
+        while number >= 0x80 {
+            self.push(number as u8 | 0x80);
+            number >>= 7;
+        }
+        self.push(number as u8);
+    }
+}
+
+/// Counts bytes, so that a page can be allocated with its exact size.
+struct ByteCount(usize);
+
+impl Output for ByteCount {
+    #[inline]
+    fn raw(&mut self, bytes: &[u8]) {
+        self.0 += bytes.len();
+    }
+
+    #[inline]
+    fn number(&mut self, number: u64) {
+        self.0 += (number | 1).ilog2() as usize / 7 + 1;
+    }
+}
+
+/// A cell that can be written into a page.
+pub(super) trait Encode {
+    fn encode(&self, output: &mut impl Output);
+}
+
+/// A cell that is encoded already.
+impl Encode for &[u8] {
+    fn encode(&self, output: &mut impl Output) {
+        output.raw(self);
+    }
+}
+
+impl Encode for LeafCell<'_> {
+    fn encode(&self, output: &mut impl Output) {
+        output.bytes(self.key);
+        output.bytes(self.value);
+        output.number(self.overflow.is_some().into());
+        if let Some(overflow) = self.overflow {
+            output.number(overflow.number);
+            output.number(overflow.key_bytes.into());
+            output.number(overflow.value_bytes.into());
+            output.raw(&overflow.checksum.to_le_bytes());
+        }
+    }
+}
+
+impl Encode for BranchCell<'_> {
+    fn encode(&self, output: &mut impl Output) {
+        output.number(self.total.count);
+        output.number(self.total.bytes);
+        output.number(self.page);
+        output.bytes(self.separator.key);
+        output.number(self.separator.is_partial.into());
+    }
+}
+
+/// The rest of an encoded cell.
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
     #[inline]
     fn number(&mut self) -> Option<u64> {
         let mut number = 0;
-        for shift in (0..u64::BITS).step_by(7) {
+        let mut shift = 0;
+        while shift < u64::BITS {
             let byte = *self.0.split_off_first()?;
             number |= u64::from(byte & 0x7f) << shift;
             if byte < 0x80 {
                 return Some(number);
             }
+            shift += 7;
         }
         None
     }
@@ -193,12 +270,16 @@ impl Page {
         if is_valid { Ok(page) } else { Err(malformed()) }
     }
 
-    pub fn of_cells(level: u8, cells: &[&[u8]]) -> Page {
+    pub(super) fn of_cells(level: u8, cells: &[impl Encode]) -> Page {
         Page(Bytes::copy_from_slice(&[level, 0, 0])).splice(0..0, cells)
     }
 
     pub fn bytes(&self) -> &Bytes {
         &self.0
+    }
+
+    pub(super) fn into_bytes(self) -> Bytes {
+        self.0
     }
 
     pub fn size(&self) -> usize {
@@ -233,6 +314,11 @@ impl Page {
         let (ends, cells) = self.0[HEADER_BYTES..].split_at(2 * self.len());
         let end_of = |index: usize| Some(usize::from(u16::from_le_bytes(*ends.as_chunks().0.get(index)?)));
         end_of(index).map_or(&[], |end| &cells[end_of(index.wrapping_sub(1)).unwrap_or(0)..end])
+    }
+
+    /// Returns the encoded cells in `range`.
+    pub(super) fn cells(&self, range: Range<usize>) -> Vec<&[u8]> {
+        range.map(|index| self.cell(index)).collect()
     }
 
     #[inline]
@@ -272,33 +358,54 @@ impl Page {
         (0..self.len()).map(reference).filter_map(Result::transpose).collect()
     }
 
+    /// Returns a copy of a branch in which the child at `index` has `separator`.
+    pub(super) fn with_separator(&self, index: usize, separator: Separator<'_>) -> Result<Page, Failure> {
+        Ok(self.splice(index..index + 1, &[BranchCell { separator, ..self.branch_cell(index)? }]))
+    }
+
+    /// Returns a copy without the cells in `range`.
+    pub(super) fn without(&self, range: Range<usize>) -> Page {
+        self.splice::<&[u8]>(range, &[])
+    }
+
     /// Returns a copy in which `cells` replace the cells in `range`.
-    pub(super) fn splice(&self, range: Range<usize>, cells: &[&[u8]]) -> Page {
+    pub(super) fn splice<C: Encode>(&self, range: Range<usize>, cells: &[C]) -> Page {
+        let ends = self.ends();
+        let data = &self.0[self.cells_start()..];
         let start = self.offset(range.start);
         let end = self.offset(range.end);
-        let data = &self.0[self.cells_start()..];
-        let count = self.len() - range.len() + cells.len();
-        let added = cells.iter().map(|cell| cell.len());
-        let size = HEADER_BYTES + 2 * count + data.len() - (end - start) + added.sum::<usize>();
+        let mut added = ByteCount(0);
+        for cell in cells {
+            cell.encode(&mut added);
+        }
+        let count = ends.len() - range.len() + cells.len();
+        let size = HEADER_BYTES + 2 * count + data.len() - (end - start) + added.0;
         assert!(size <= usize::from(u16::MAX), "a page of {size} bytes overflows its offsets");
+
+        // Write the header and the offsets. Those after the new cells move by the change in size.
         let mut page = Vec::with_capacity(size);
         page.push(self.level());
-        page.extend_from_slice(&(count as u16).to_le_bytes());
-        page.extend_from_slice(self.ends()[..range.start].as_flattened());
-        let mut offset = start;
+        page.raw(&(count as u16).to_le_bytes());
+        page.raw(ends[..range.start].as_flattened());
+        let mut offset = ByteCount(start);
         for cell in cells {
-            offset += cell.len();
-            page.extend_from_slice(&(offset as u16).to_le_bytes());
+            cell.encode(&mut offset);
+            page.raw(&(offset.0 as u16).to_le_bytes());
         }
         let moved_from = page.len();
-        let shift = (offset as u16).wrapping_sub(end as u16);
-        page.extend_from_slice(self.ends()[range.end..].as_flattened());
-        for end in page[moved_from..].as_chunks_mut().0 {
-            *end = u16::from_le_bytes(*end).wrapping_add(shift).to_le_bytes();
+        page.raw(ends[range.end..].as_flattened());
+        let shift = (offset.0 as u16).wrapping_sub(end as u16);
+        if shift != 0 {
+            for end in page[moved_from..].as_chunks_mut().0 {
+                *end = u16::from_le_bytes(*end).wrapping_add(shift).to_le_bytes();
+            }
         }
-        page.extend_from_slice(&data[..start]);
-        cells.iter().for_each(|cell| page.extend_from_slice(cell));
-        page.extend_from_slice(&data[end..]);
+
+        page.raw(&data[..start]);
+        for cell in cells {
+            cell.encode(&mut page);
+        }
+        page.raw(&data[end..]);
         Page(page.into())
     }
 }

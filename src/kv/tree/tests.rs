@@ -17,9 +17,9 @@ struct Rows {
 }
 
 impl PageStore for Rows {
-    fn page(&self, _: TreeId, number: u64) -> Result<Page, Failure> {
+    fn page(&self, _: TreeId, number: u64) -> Result<Cow<'_, Page>, Failure> {
         self.reads.set(self.reads.get() + 1);
-        Ok(self.pages[&number].clone())
+        Ok(Cow::Borrowed(&self.pages[&number]))
     }
 
     fn overflow(&self, _: TreeId, number: u64) -> Result<Blob, Failure> {

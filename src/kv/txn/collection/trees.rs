@@ -8,9 +8,10 @@ use crate::kv::txn::overlay::PageLogging;
 use crate::kv::txn::reclaim::garbage::Dropped;
 use crate::store::keys;
 use crate::store::record::Meta;
+use std::borrow::Cow;
 
 impl PageStore for Txn<'_> {
-    fn page(&self, tree: TreeId, number: u64) -> Result<Page, Failure> {
+    fn page(&self, tree: TreeId, number: u64) -> Result<Cow<'_, Page>, Failure> {
         self.find_page(tree, number)?.ok_or_else(malformed)
     }
 
@@ -26,13 +27,13 @@ impl PageStore for Txn<'_> {
 
 impl Txn<'_> {
     /// Returns `None` if the page is missing or malformed.
-    fn find_page(&self, tree: TreeId, number: u64) -> Result<Option<Page>, Failure> {
+    fn find_page(&self, tree: TreeId, number: u64) -> Result<Option<Cow<'_, Page>>, Failure> {
         let row = keys::page(tree.slot, tree.number, number);
         if let Some(written) = self.overlay.page(&row) {
-            return Ok(written.cloned());
+            return Ok(written.map(Cow::Borrowed));
         }
         self.budget.charge_row()?;
-        Ok(self.view().get_shared(&row)?.and_then(|bytes| Page::parse(bytes).ok()))
+        Ok(self.view().get_shared(&row)?.and_then(|bytes| Page::parse(bytes).ok()).map(Cow::Owned))
     }
 
     fn put_page(
@@ -99,7 +100,7 @@ impl Txn<'_> {
         number: u64,
         stack: &mut Vec<u64>,
     ) -> Result<(u32, u64), Failure> {
-        let page = self.find_page(tree, number)?.unwrap_or_default();
+        let page = self.find_page(tree, number)?.unwrap_or_default().into_owned();
         self.put_page(tree, number, None, PageLogging::Whole)?;
         let bytes = if page.level() == 0 { page.total().unwrap_or_default().bytes } else { 0 };
         Ok((self.release_references(tree, &page, stack)?, bytes))
@@ -137,7 +138,7 @@ impl Txn<'_> {
         while let Some(reference) = stack.pop() {
             match reference {
                 Reference::Page(number) => {
-                    let page = self.page(source, number)?;
+                    let page = self.page(source, number)?.into_owned();
                     stack.extend(page.references()?);
                     self.put_page(copy, number, Some(page), PageLogging::Whole)?;
                 }
