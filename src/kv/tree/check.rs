@@ -55,9 +55,14 @@ impl Checker<'_> {
                 continue;
             }
             let cell = page.branch_cell(index).map_err(malformed)?;
+            let is_at_end = index == 0 || index + 1 == page.len();
+            if cell.is_lifted && !(number == 0 && page.level() > 1 && is_at_end) {
+                return Err(violation(number, "has a leaf at the wrong level"));
+            }
             let stored = if cell.page <= self.last_number { (self.read_page)(cell.page)? } else { None };
             let child = Page::parse(stored.ok_or_else(|| violation(cell.page, "is missing"))?).ok();
-            let child = child.filter(|child| child.level() == page.level() - 1 && child.len() > 0);
+            let child =
+                child.filter(|child| Some(child.level()) == cell.level_below(page) && child.len() > 0);
             let child = child.ok_or_else(|| violation(cell.page, "is malformed"))?;
             self.rows += 1;
             let separator = if index == 0 { separator } else { Some(cell.separator) };

@@ -1,7 +1,7 @@
 //! Insertion and removal. Each rewrites the pages between the root and the leaves that it changes, because they all
 //! hold counts.
 
-use super::page::{BranchCell, LeafCell, Overflow, Page, Separator, Total};
+use super::page::{BranchCell, End, LeafCell, Overflow, Page, Separator, Total};
 use super::{PageStore, Tree, locate_rank};
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, malformed};
@@ -29,7 +29,14 @@ struct Edges {
 
 impl Edges {
     const BOTH: Edges = Edges { first: true, last: true };
-    const NEITHER: Edges = Edges { first: false, last: false };
+
+    fn end(self) -> Option<End> {
+        match self {
+            Edges { last: true, .. } => Some(End::Last),
+            Edges { first: true, .. } => Some(End::First),
+            Edges { .. } => None,
+        }
+    }
 
     /// Returns the edges of the cell at `index` of `page`.
     fn of_cell(self, page: &Page, index: usize) -> Edges {
@@ -78,13 +85,14 @@ impl Tree {
         if ranks.is_empty() {
             return Ok(());
         }
-        let root = std::mem::take(&mut self.root);
-        let (root, removed) = self.cut(store, (&root, self.len), ranks.clone(), Edges::BOTH)?;
+        let old = std::mem::take(&mut self.root);
+        let (root, removed) = self.cut(store, (&old, self.len), ranks.clone(), Edges::BOTH)?;
         if cfg!(feature = "internals") {
             assert_eq!(removed.count, ranks.end - ranks.start, "a cut removes other elements than it should");
         }
+        let edges = Edges { first: ranks.start == 0, last: ranks.end == self.len };
         self.len -= removed.count;
-        self.set_root(store, if root.len() == 0 { Page::default() } else { root }, Edges::NEITHER)
+        self.set_root(store, &old, if root.len() == 0 { Page::default() } else { root }, edges.end())
     }
 
     fn write(
@@ -108,10 +116,10 @@ impl Tree {
             LeafCell { key: prefix, value: &[], overflow: Some(overflow) }
         };
         self.changes.has_new_elements = true;
-        let root = std::mem::take(&mut self.root);
-        let written = self.write_below(store, (&root, self.len), target, &cell, Edges::BOTH)?;
+        let old = std::mem::take(&mut self.root);
+        let written = self.write_below(store, (&old, self.len), target, &cell, Edges::BOTH)?;
         self.len += 1 - written.replaced.count;
-        self.set_root(store, written.page, written.edges)
+        self.set_root(store, &old, written.page, written.edges.end())
     }
 
     fn write_below(
@@ -145,7 +153,7 @@ impl Tree {
             Target::Key(key) => (self.locate_key(store, page, key)?, target),
         };
         let child = page.branch_cell(index)?;
-        let loaded = self.load(store, page, child.page)?;
+        let loaded = self.load(store, page, &child)?;
         let edges = edges.of_cell(page, index);
         let written = self.write_below(store, (&loaded, child.total.count), target, cell, edges)?;
         let total = child.total + cell.total() - written.replaced;
@@ -153,19 +161,19 @@ impl Tree {
             (page, index..index + 1),
             BranchCell { total, ..child },
             written.page,
-            written.edges,
+            written.edges.end(),
         )?;
         Ok(Written { page, ..written })
     }
 
     /// Stores the page of `child`, and splits it if necessary. Returns a copy of `parent` with the resulting cells
     /// in place of `range`.
-    fn store_child(
+    pub(super) fn store_child(
         &mut self,
         (parent, range): (&Page, Range<usize>),
         child: BranchCell<'_>,
         page: Page,
-        inserted_at: Edges,
+        inserted_at: Option<End>,
     ) -> Result<Page, Failure> {
         if cfg!(feature = "internals") {
             assert_eq!(page.total().ok(), Some(child.total), "a cell miscounts its child");
@@ -178,9 +186,9 @@ impl Tree {
         }
         // A tree that grows at one end leaves full pages behind.
         let middle = match inserted_at {
-            Edges { last: true, .. } => page.len() - 1,
-            Edges { first: true, .. } => 1,
-            Edges { .. } => page.len() / 2,
+            Some(End::Last) => page.len() - 1,
+            Some(End::First) => 1,
+            None => page.len() / 2,
         };
         let separator = match page.level() {
             0 => Separator::between(
@@ -190,8 +198,12 @@ impl Tree {
             ),
             _ => page.branch_cell(middle)?.separator,
         };
-        let right =
-            BranchCell { total: page.total_of(middle..page.len())?, page: self.allocate(), separator };
+        let right = BranchCell {
+            total: page.total_of(middle..page.len())?,
+            page: self.allocate(),
+            separator,
+            ..child
+        };
         self.set_page(child.page, Some(page.without(middle..page.len())));
         self.set_page(right.page, Some(page.without(0..middle)));
         Ok(parent.splice(range, &[BranchCell { total: child.total - right.total, ..child }, right]))
@@ -222,7 +234,7 @@ impl Tree {
                 self.changes.detached_total = self.changes.detached_total + child.total;
                 removed = removed + child.total;
             } else {
-                let loaded = self.load(store, page, child.page)?;
+                let loaded = self.load(store, page, &child)?;
                 let (rest, cut) =
                     self.cut(store, (&loaded, child.total.count), within, edges.of_cell(page, end))?;
                 if cfg!(feature = "internals") {
@@ -252,11 +264,14 @@ impl Tree {
         branch: Page,
         index: usize,
     ) -> Result<Page, Failure> {
-        let load = |tree: &Tree, index| tree.load(store, &branch, branch.branch_cell(index)?.page);
+        let load = |tree: &Tree, index| tree.load(store, &branch, &branch.branch_cell(index)?);
         if load(self, index)?.size() >= self.sizes.page / 4 {
             return Ok(branch);
         }
         for index in index.saturating_sub(1)..(index + 1).min(branch.len() - 1) {
+            if branch.is_lifted(index) || branch.is_lifted(index + 1) {
+                continue;
+            }
             let left = load(self, index)?;
             let right = load(self, index + 1)?;
             if left.size() + right.size() > self.sizes.page / 4 * 3 {
@@ -274,40 +289,6 @@ impl Tree {
             return Ok(branch.splice(index..index + 2, &[cell]));
         }
         Ok(branch)
-    }
-
-    /// Adds or removes levels until the root fits into the header, and is as low as it can be.
-    fn set_root(&mut self, store: &dyn PageStore, mut root: Page, inserted_at: Edges) -> Result<(), Failure> {
-        let max_bytes = self.sizes.root;
-        let fits = |page: &Page| match page.level() {
-            0 => page.size() <= max_bytes || page.len() == 0,
-            _ => page.size() <= max_bytes / 4 || page.len() == 1,
-        };
-        while !fits(&root) {
-            let level = root.level().checked_add(1).ok_or_else(malformed)?;
-            let child =
-                BranchCell { total: root.total()?, page: self.allocate(), separator: Separator::default() };
-            root = self.store_child((&Page::of_cells(level, &[child]), 0..1), child, root, inserted_at)?;
-        }
-        while root.level() > 0 && root.len() == 1 {
-            let number = root.branch_cell(0)?.page;
-            let child = self.load(store, &root, number)?;
-            if !fits(&child) {
-                break;
-            }
-            self.set_page(number, None);
-            root = child.into_owned();
-        }
-        if cfg!(feature = "internals") {
-            assert_eq!(
-                root.total().ok().map(|total| total.count),
-                Some(self.len),
-                "the root miscounts the tree"
-            );
-        }
-        self.root = root;
-        self.is_changed = true;
-        store.charge(self.unsaved_bytes)
     }
 
     /// Deletes the overflow rows of the cells in `range`, and adds the cells up.
@@ -331,7 +312,7 @@ impl Tree {
         Ok(total)
     }
 
-    fn set_page(&mut self, number: u64, page: Option<Page>) {
+    pub(super) fn set_page(&mut self, number: u64, page: Option<Page>) {
         assert!((1..=self.last_number).contains(&number), "page {number} was never allocated");
         assert!(page.as_ref().is_none_or(|page| page.len() > 0), "page {number} is empty");
         self.unsaved_bytes += page.as_ref().map_or(0, Page::size) as u64;
@@ -342,7 +323,7 @@ impl Tree {
         self.unsaved_bytes -= replaced.flatten().as_ref().map_or(0, Page::size) as u64;
     }
 
-    fn allocate(&mut self) -> u64 {
+    pub(super) fn allocate(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }

@@ -6,6 +6,7 @@
 //!
 //! - The root is stored in the header of the collection. Once it outgrows that place, the header holds a branch with a
 //!   single child.
+//! - The first and the last leaf can hang directly from the root, so a write at either end changes one page.
 //! - A large element is stored in an *overflow row*. Its cell keeps the start of the key, the lengths and a checksum.
 //! - Removing a range *detaches* the subtrees that it covers without visiting them.
 //!
@@ -15,6 +16,7 @@
 mod check;
 mod edit;
 mod page;
+mod root;
 #[cfg(test)]
 mod tests;
 
@@ -23,7 +25,7 @@ pub use page::{Overflow, Page, Reference, Total};
 
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Order, malformed};
-use page::LeafCell;
+use page::{BranchCell, LeafCell};
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -303,7 +305,7 @@ impl Tree {
             let child = page.branch_cell(index)?;
             let end = first + child.total.count;
             let within = ranks.start.saturating_sub(first)..ranks.end.min(end) - first;
-            let loaded = self.load(store, page, child.page)?;
+            let loaded = self.load(store, page, &child)?;
             let flow = self.scan_page(store, (&loaded, child.total.count), within, order, visit)?;
             match order {
                 Order::Ascending if flow.is_continue() && end < ranks.end => {
@@ -341,7 +343,7 @@ impl Tree {
             };
             let child = page.branch_cell(index)?;
             count = child.total.count;
-            page = self.load(store, &page, child.page)?;
+            page = self.load(store, &page, &child)?;
         }
         let found = self.search_leaf(store, &page, key)?;
         Ok((page, first, found))
@@ -369,9 +371,9 @@ impl Tree {
             let middle = low.midpoint(high);
             let child = branch.branch_cell(middle)?;
             let is_right = if child.separator.is_partial && key.starts_with(child.separator.key) {
-                let mut page = self.load(store, branch, child.page)?;
+                let mut page = self.load(store, branch, &child)?;
                 while page.level() > 0 {
-                    page = self.load(store, &page, page.branch_cell(0)?.page)?;
+                    page = self.load(store, &page, &page.branch_cell(0)?)?;
                 }
                 self.element(store, &page, 0)?.compare(key)?.is_le()
             } else {
@@ -397,14 +399,14 @@ impl Tree {
         &self,
         store: &'s dyn PageStore,
         parent: &Page,
-        number: u64,
+        child: &BranchCell<'_>,
     ) -> Result<Cow<'s, Page>, Failure> {
-        let page = match self.changes.pages.get(&number) {
+        let page = match self.changes.pages.get(&child.page) {
             Some(unsaved) => Cow::Owned(unsaved.clone().ok_or_else(malformed)?),
-            None => store.page(self.id, number)?,
+            None => store.page(self.id, child.page)?,
         };
         // This rules out cycles.
-        if parent.level().checked_sub(1) == Some(page.level()) { Ok(page) } else { Err(malformed()) }
+        if child.level_below(parent) == Some(page.level()) { Ok(page) } else { Err(malformed()) }
     }
 }
 

@@ -16,6 +16,27 @@ use std::ops::{Add, Range, Sub};
 
 const HEADER_BYTES: usize = 3;
 
+/// The flags in the last byte of a [`BranchCell`].
+const PARTIAL: u8 = 1;
+const LIFTED: u8 = 2;
+
+/// One of the two ends of a page or a tree.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum End {
+    First,
+    Last,
+}
+
+impl End {
+    /// Returns the index of the cell at this end of `page`.
+    pub(super) fn index_in(self, page: &Page) -> usize {
+        match self {
+            End::First => 0,
+            End::Last => page.len().saturating_sub(1),
+        }
+    }
+}
+
 /// The number of elements in a subtree, and the size of their keys and values.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Total {
@@ -83,6 +104,16 @@ pub struct BranchCell<'a> {
     pub page: u64,
     /// Meaningless in the first cell of a page.
     pub separator: Separator<'a>,
+    /// Whether the child is a leaf that [hangs directly from the root](super::root).
+    pub is_lifted: bool,
+}
+
+impl BranchCell<'_> {
+    /// Returns the level that the child must have.
+    pub(super) fn level_below(&self, parent: &Page) -> Option<u8> {
+        let level = parent.level().checked_sub(1)?;
+        Some(if self.is_lifted { 0 } else { level })
+    }
 }
 
 /// Divides the keys of two adjacent subtrees.
@@ -192,7 +223,9 @@ impl Encode for BranchCell<'_> {
         output.number(self.total.bytes);
         output.number(self.page);
         output.bytes(self.separator.key);
-        output.number(self.separator.is_partial.into());
+        let partial = if self.separator.is_partial { PARTIAL } else { 0 };
+        let lifted = if self.is_lifted { LIFTED } else { 0 };
+        output.number((partial | lifted).into());
     }
 }
 
@@ -241,11 +274,10 @@ impl<'a> Fields<'a> {
     fn branch_cell(mut self) -> Option<BranchCell<'a>> {
         let total = Total { count: self.number()?, bytes: self.number()? };
         let page = self.number()?;
-        Some(BranchCell {
-            total,
-            page,
-            separator: Separator { key: self.bytes()?, is_partial: self.number()? != 0 },
-        })
+        let key = self.bytes()?;
+        let flags = *self.0.first()?;
+        let separator = Separator { key, is_partial: flags & PARTIAL != 0 };
+        Some(BranchCell { total, page, separator, is_lifted: flags & LIFTED != 0 })
     }
 }
 
@@ -270,8 +302,12 @@ impl Page {
         if is_valid { Ok(page) } else { Err(malformed()) }
     }
 
+    pub(super) fn empty(level: u8) -> Page {
+        Page(Bytes::copy_from_slice(&[level, 0, 0]))
+    }
+
     pub(super) fn of_cells(level: u8, cells: &[impl Encode]) -> Page {
-        Page(Bytes::copy_from_slice(&[level, 0, 0])).splice(0..0, cells)
+        Page::empty(level).splice(0..0, cells)
     }
 
     pub fn bytes(&self) -> &Bytes {
@@ -335,6 +371,17 @@ impl Page {
     #[inline]
     pub(super) fn count_of_child(&self, index: usize) -> Result<u64, Failure> {
         Fields(self.cell(index)).number().ok_or_else(malformed)
+    }
+
+    /// Returns whether there is a lifted leaf at `index`, without decoding the rest of its cell.
+    #[inline]
+    pub(super) fn is_lifted(&self, index: usize) -> bool {
+        self.level() > 1 && self.cell(index).last().is_some_and(|flags| flags & LIFTED != 0)
+    }
+
+    /// Returns the size of a page that has only the cells in `range`.
+    pub(super) fn size_with_only(&self, range: Range<usize>) -> usize {
+        HEADER_BYTES + 2 * range.len() + self.offset(range.end) - self.offset(range.start)
     }
 
     /// Adds up the cells in `range`.

@@ -184,6 +184,45 @@ proptest! {
             }
         }
     }
+
+    /// Runs of writes at one end lift and lower leaves, while the tree grows and shrinks by several levels.
+    #[test]
+    fn tree_that_is_written_at_its_ends_finds_its_keys(
+        runs in prop::collection::vec((0..6u8, 1..40usize), 0..24),
+        root in 0..160usize,
+        key_prefix in 3..5usize,
+    ) {
+        let sizes = Sizes { root, key_prefix, ..TINY };
+        let mut rows = Rows::default();
+        let mut model = Vec::<u32>::new();
+        for (kind, count) in runs {
+            for _ in 0..count {
+                let mut tree = rows.open(sizes);
+                let len = model.len();
+                if kind < 3 || len == 0 {
+                    let key = match kind {
+                        0 => model.first().map(|first| first - 50),
+                        1 => model.last().map(|last| last + 50),
+                        _ => model.get(count % (len + 1)).map(|key| key - 1),
+                    };
+                    let key = key.unwrap_or(1 << 20);
+                    tree.put(&rows, &key.to_be_bytes(), Blob::from("12345678")).unwrap();
+                    if let Err(rank) = model.binary_search(&key) {
+                        model.insert(rank, key);
+                    }
+                } else {
+                    let rank = [0, len - 1, len / 2][usize::from(kind - 3)];
+                    prop_assert!(tree.remove(&rows, &model.remove(rank).to_be_bytes()).unwrap());
+                }
+                rows.save(tree);
+                prop_assert_eq!(rows.check().unwrap().count, model.len() as u64);
+            }
+            let tree = rows.open(sizes);
+            for (rank, key) in (0..).zip(&model) {
+                prop_assert_eq!(tree.search(&rows, &key.to_be_bytes()).unwrap(), Ok(rank));
+            }
+        }
+    }
 }
 
 fn numbered(count: u64, sizes: Sizes) -> Rows {
@@ -204,6 +243,22 @@ fn lookups_and_range_removals_read_few_pages() {
     assert!(rows.reads.take() <= 10);
     rows.save(tree);
     assert_eq!(rows.check().unwrap().count, 11_000);
+}
+
+#[test]
+fn a_long_queue_reads_and_writes_about_one_page_at_each_end() {
+    let mut rows = numbered(20_000, Sizes::default());
+    let mut written = 0;
+    for number in 20_000..21_000u64 {
+        let mut tree = rows.open(Sizes::default());
+        tree.append(&rows, &number.to_be_bytes(), Blob::default()).unwrap();
+        tree.remove_range(&rows, 0..1).unwrap();
+        written += tree.changes.pages.len();
+        rows.save(tree);
+    }
+    let read = rows.reads.get();
+    assert!(read < 2100 && written < 2100, "{read} pages were read, and {written} written");
+    assert_eq!(rows.check().unwrap().count, 20_000);
 }
 
 #[test]
