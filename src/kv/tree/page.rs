@@ -233,22 +233,25 @@ impl Encode for BranchCell<'_> {
 struct Fields<'a>(&'a [u8]);
 
 impl<'a> Fields<'a> {
-    #[inline]
+    #[inline(always)]
     fn number(&mut self) -> Option<u64> {
-        let mut number = 0;
+        let mut byte = *self.0.split_off_first()?;
+        let mut number = u64::from(byte & 0x7f);
         let mut shift = 0;
-        while shift < u64::BITS {
-            let byte = *self.0.split_off_first()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte < 0x80 {
-                return Some(number);
-            }
+        while byte >= 0x80 {
+            byte = *self.0.split_off_first()?;
             shift += 7;
+            number |= u64::from(byte & 0x7f).checked_shl(shift)?;
         }
-        None
+        Some(number)
     }
 
-    #[inline]
+    #[inline(always)]
+    fn total(&mut self) -> Option<Total> {
+        Some(Total { count: self.number()?, bytes: self.number()? })
+    }
+
+    #[inline(always)]
     fn bytes(&mut self) -> Option<&'a [u8]> {
         let length = self.number()?.try_into().ok()?;
         self.0.split_off(..length)
@@ -272,7 +275,7 @@ impl<'a> Fields<'a> {
 
     #[inline(always)]
     fn branch_cell(mut self) -> Option<BranchCell<'a>> {
-        let total = Total { count: self.number()?, bytes: self.number()? };
+        let total = self.total()?;
         let page = self.number()?;
         let key = self.bytes()?;
         let flags = *self.0.first()?;
@@ -385,11 +388,19 @@ impl Page {
     }
 
     /// Adds up the cells in `range`.
-    pub(super) fn total_of(&self, mut range: Range<usize>) -> Result<Total, Failure> {
-        range.try_fold(Total::default(), |sum, index| match self.level() {
-            0 => Ok(sum + self.leaf_cell(index)?.total()),
-            _ => Ok(sum + self.branch_cell(index)?.total),
-        })
+    pub(super) fn total_of(&self, range: Range<usize>) -> Result<Total, Failure> {
+        let data = &self.0[self.cells_start()..];
+        let is_leaf = self.level() == 0;
+        let mut start = self.offset(range.start);
+        let mut sum = Total::default();
+        for end in &self.ends()[range] {
+            let end = usize::from(u16::from_le_bytes(*end));
+            let mut fields = Fields(&data[start..end]);
+            let total = if is_leaf { fields.leaf_cell().map(|cell| cell.total()) } else { fields.total() };
+            sum = sum + total.ok_or_else(malformed)?;
+            start = end;
+        }
+        Ok(sum)
     }
 
     pub fn total(&self) -> Result<Total, Failure> {
