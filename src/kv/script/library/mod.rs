@@ -170,7 +170,7 @@ fn input_argument<'a>(stack: &mut Stack<'a>) -> mlua::Result<&'a [u8]> {
 
 fn integer_argument(stack: &Stack<'_>, position: i32) -> mlua::Result<i64> {
     match stack.number_argument(position) {
-        Some(number) if number as i64 as f64 == number => Ok(number as i64),
+        Some(number) if number as i64 as f64 == number && number < i64::MAX as f64 => Ok(number as i64),
         Some(_) => Err(bad_argument(stack, position, "i64 (out of range)")),
         None => Err(bad_argument(stack, position, "i64 (expected number or string coercible to number)")),
     }
