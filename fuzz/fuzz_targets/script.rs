@@ -35,7 +35,7 @@ fn run(script: Script, data: &[u8]) {
     let view = STATE.view().unwrap();
     let command =
         ScriptCommand::new(script, 0, vec!["k".into()], vec!["1".into(), data.to_vec().into()], false);
-    let request = Request::single(Caller::admin(), Transaction::single(Command::Script(command.into())));
+    let request = Request::single(Caller::admin(), Transaction::single(Command::Script(Box::new(command))));
     let time = GroupTime { clock: 1, wall_offset: 0 };
     let context = BatchContext::at(1, time);
     let response = keyspace.begin_batch(&*view, context).evaluate(&request, Effort::Long).unwrap();

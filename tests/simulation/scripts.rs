@@ -42,7 +42,7 @@ impl Program {
     pub fn command(self, keys: &[Key], argument: Blob) -> Command {
         let script = SCRIPTS[self as usize].clone();
         let names = keys.iter().cloned().map(Key::into_blob);
-        Command::Script(ScriptCommand::new(script, 0, names.collect(), vec![argument], false).into())
+        Command::Script(Box::new(ScriptCommand::new(script, 0, names.collect(), vec![argument], false)))
     }
 }
 

@@ -13,7 +13,6 @@ use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
-use std::sync::Arc;
 
 /// A list of transactions that one group executes in order.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -106,7 +105,7 @@ pub(super) fn serialize_commands<S: Serializer>(
         Command::Script(call)
             if commands.len() > 1 && call.script().is_some_and(|script| !sent.insert(script.digest())) =>
         {
-            Cow::Owned(Command::Script(call.without_source().into()))
+            Cow::Owned(Command::Script(Box::new(call.without_source())))
         }
         command => Cow::Borrowed(command),
     }))
@@ -122,7 +121,7 @@ fn deserialize_commands<'de, D: Deserializer<'de>>(
             let Command::Script(call) = command else { continue };
             let Some(own) = call.script() else { continue };
             match received.get(own.digest()) {
-                Some(script) => Arc::make_mut(call).restore_source(script),
+                Some(script) => call.restore_source(script),
                 None => drop(received.insert(own.digest().clone(), own.clone())),
             }
         }

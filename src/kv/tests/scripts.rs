@@ -20,7 +20,7 @@ fn group() -> Group {
 
 fn script(source: &str) -> Transaction {
     let script = Script::new(source.as_bytes()).unwrap();
-    Transaction::single(Command::Script(ScriptCommand::new(script, 0, vec![], vec![], false).into()))
+    Transaction::single(Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], false))))
 }
 
 /// Runs `source` as `caller`, and returns the reply or the transaction's error as text.
@@ -66,7 +66,7 @@ fn read_that_writes_fails_and_changes_nothing() {
     let scripts = ScriptConfig { handler: Some(handler), ..ScriptConfig::default() };
     let mut group = Group::with_config(Config { scripts, ..Config::default() });
     let script = Script::new(b"return redis.call('get', 'a')").unwrap();
-    let read = Command::Script(ScriptCommand::new(script, 0, vec![], vec![], true).into());
+    let read = Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], true)));
     let result = group.submit(&Request::single(Caller::admin(), Transaction::single(read))).results.remove(0);
     assert_eq!(result.unwrap_err().code(), ErrorCode::Internal);
     assert_eq!(group.value("a"), None);
@@ -467,7 +467,7 @@ fn a_read_only_script_runs_on_a_snapshot() {
     let mut group = group();
     group.run(set("k", "v"));
     let script = Script::new(b"return redis.call('get', 'k')").unwrap();
-    let command = Command::Script(ScriptCommand::new(script, 0, vec!["k".into()], vec![], true).into());
+    let command = Command::Script(Box::new(ScriptCommand::new(script, 0, vec!["k".into()], vec![], true)));
     for budget in [ReadBudget::Small, ReadBudget::Large] {
         assert_eq!(group.read(command.clone(), budget).0, ReadProgress::OutOfBudget);
     }

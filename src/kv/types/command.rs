@@ -21,7 +21,6 @@ use crate::kv::script::Script;
 use crate::kv::txn::Txn;
 use crate::kv::txn::clients::receipts::{self, ReceiptId};
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
 
 /// A command with typed, validated arguments.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -39,8 +38,8 @@ pub enum Command {
     Key(KeyCommand),
     /// A step of a chunked upload.
     Upload(UploadCommand),
-    /// A call of a Lua script or function. It is shared, because the router copies a command for each attempt.
-    Script(Arc<crate::kv::script::ScriptCommand>),
+    /// A call of a Lua script or function.
+    Script(Box<crate::kv::script::ScriptCommand>),
     /// A command that is addressed to a group rather than to keys.
     Keyspace(KeyspaceCommand),
     /// A command that only nodes issue.

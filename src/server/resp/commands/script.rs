@@ -81,9 +81,13 @@ fn eval<P: Into<Program>>(
     }
     let keys = (3..3 + count).map(|index| args.blob(index)).collect();
     let arguments = (3 + count..args.len()).map(|index| args.blob(index)).collect();
-    Ok(Command::Script(
-        ScriptCommand::new(find_program(args)?, args.database, keys, arguments, read_only).into(),
-    ))
+    Ok(Command::Script(Box::new(ScriptCommand::new(
+        find_program(args)?,
+        args.database,
+        keys,
+        arguments,
+        read_only,
+    ))))
 }
 
 async fn script(session: &Session, args: &Args<'_>) -> CommandResult {
