@@ -320,6 +320,10 @@ impl Collections {
     fn check_hash(&mut self, command: &HashCommand, reply: &Reply) -> Check {
         let expected = match command {
             HashCommand::Set { key, pairs, .. } => self.insert(key, pairs.iter().cloned()),
+            HashCommand::SetExpire { key, pairs, .. } => {
+                self.insert(key, pairs.iter().cloned());
+                Reply::Integer(1)
+            }
             HashCommand::Delete { key, fields } => Reply::from_bool(self.delete(key, &fields[0])),
             HashCommand::Get { key, field } => self.get(key).members.get(field).map_or(Reply::Nil, bytes),
             HashCommand::GetAll(key) => {

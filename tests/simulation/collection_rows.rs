@@ -37,6 +37,12 @@ pub fn is_page(row: &[u8]) -> bool {
     keys::kind_of(row).is_some_and(|kind| kind.name == "page")
 }
 
+/// Returns whether the `rows` that `entry` has produced include a page that it does not contain.
+pub fn has_delta(entry: &[u8], rows: &WriteBatch) -> bool {
+    let is_absent = |page: &Vec<u8>| memchr::memmem::find(entry, page).is_none();
+    rows.changes.iter().any(|(row, page)| is_page(row) && page.as_ref().is_some_and(is_absent))
+}
+
 /// Returns whether writing `value` to `row` changes no more than the counts in a branch page.
 pub fn only_changes_counts(state: &dyn State, row: &[u8], value: &[u8]) -> bool {
     // A page begins with its level and its number of cells.

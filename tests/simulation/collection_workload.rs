@@ -168,6 +168,12 @@ impl Generator<'_> {
         match kind {
             Kind::Queue => format!("RPUSH {key} {}", text(&self.value())),
             Kind::List => format!("LPUSH {key} {}", self.elements(kind)),
+            Kind::Hash if self.sys.one_in(2) => {
+                // The fields outlive the run, but their TTLs need pages, which are logged as deltas.
+                let seconds = self.sys.between(100_000_000, 200_000_000);
+                let pairs = self.elements(kind);
+                format!("HSETEX {key} EX {seconds} FIELDS {} {pairs}", pairs.split(' ').count() / 2)
+            }
             Kind::Hash => format!("HSET {key} {}", self.elements(kind)),
             Kind::Set => format!("SADD {key} {}", self.elements(kind)),
             Kind::SortedSet => format!("ZADD {key} {}", self.elements(kind)),

@@ -266,6 +266,9 @@ impl StateMachine for Instrumented {
         let mut journal = journal.lock();
         let mut effect = applied.effect.clone();
         if let (Effect::Write(all), Effect::Write(rows)) = (&mut effect, &mut applied.effect) {
+            if collection_rows::has_delta(&payload.bytes, rows) {
+                journal.events.extend(["page logged as a delta"]);
+            }
             bug_hooks::tamper_with_rows(*bug, state, rows);
             if id == Some(NOT_LAST) {
                 earlier_rows.changes.append(&mut all.changes);

@@ -83,6 +83,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "transaction spans entries",
     "transaction spans groups",
     "tree has three levels",
+    "page logged as a delta",
     "TTL renewed during a migration",
     "upload abandoned",
     "value relocated",
