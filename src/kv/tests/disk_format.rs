@@ -184,6 +184,9 @@ fn keyspace() -> Vec<String> {
     let catalog = Catalog { version: 2, libraries: [("library".into(), library)].into() };
     transcript.run("Libraries", FunctionCommand::Copy(LibraryOwner::Cluster, CopyStep::Install(catalog)));
 
+    transcript.redis(0, "HSETEX fields EX 100 FIELDS 4 first 1 second 2 third 3 fourth 4");
+    transcript.redis(0, "HEXPIRE fields 200 FIELDS 1 second");
+
     let missing =
         keys::ROW_KINDS.iter().map(|kind| kind.name).filter(|name| !transcript.seen_kinds.contains(name));
     assert_eq!(
