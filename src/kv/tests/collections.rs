@@ -419,7 +419,10 @@ fn fields_expire_as_in_a_model() {
             garbage(&group);
         }
         group.clean_up_after(4000);
-        group.clean_up_after(1000);
+        // A pass over the garbage rows leaves those for which it had no allowance to the next one.
+        for _ in 0..4 {
+            group.clean_up_after(1000);
+        }
         assert_eq!((garbage(&group), group.machine.publish().counters.expiring), (0, 0), "seed {seed}");
     }
 }
