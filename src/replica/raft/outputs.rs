@@ -19,6 +19,10 @@ use std::sync::Arc;
 /// The size of the memtable on a machine with enough memory. It holds about 150,000 small rows. The first scan sorts
 /// them, and a drain writes them as one batch, so more would cause pauses.
 const MEMTABLE_BYTES: usize = 48 << 20;
+/// The range of [`MemberConfig::flush_bytes`]. Members apply the same entries, so with the same value they would all
+/// flush at once, and no majority would be at full speed.
+const MIN_FLUSH_BYTES: u64 = 28 << 20;
+const FLUSH_JITTER_BYTES: u64 = 8 << 20;
 
 /// How long a member that starts waits for the others to tell it what they have seen of it.
 #[derive(Debug, Clone, Copy)]
@@ -86,7 +90,7 @@ impl MemberConfig {
             seed,
             now,
             wall_clock: 0,
-            flush_bytes: 32 << 20,
+            flush_bytes: MIN_FLUSH_BYTES + seed % FLUSH_JITTER_BYTES,
             retained_log_bytes: 512 << 20,
             history: HistoryLimits::NONE,
             memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
