@@ -31,8 +31,7 @@ class Settings:
     file_size: int = GIB
     footprint_keys: int = 500_000
     steady_seconds: float = 600
-    # Three replicas of the slowest peer, their proxies and the generator have to fit on the machine.
-    steady_rate: int = min(5000, 500 * CPUS)
+    steady_rate: int = 5000
     restore_keys: int = 10_000_000
     key_counts: tuple = (100_000, 1_000_000, 10_000_000, 30_000_000)
     group_counts: tuple = (1, 2, 4, 8)
@@ -49,6 +48,7 @@ QUICK = Settings(
     file_size=8 * MIB,
     footprint_keys=5000,
     steady_seconds=3,
+    steady_rate=1000,
     restore_keys=20_000,
     key_counts=(1000, 10_000, 30_000),
     group_counts=(1, 2),
