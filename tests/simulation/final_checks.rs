@@ -128,7 +128,7 @@ fn check_storage(process: &Process<Instrumented>, published: &Published) -> Resu
         {
             records += 1;
             bytes += key.len() as u64 + meta.stored_size();
-            expiring += u64::from(meta.expires.is_some());
+            expiring += u64::from(meta.due_at().is_some());
             needed
                 .extend(meta.chunks.map(|chunks| {
                     ((slot(key), chunks.upload), meta.size.div_ceil(chunks.chunk_size.into()))
