@@ -60,7 +60,7 @@ fn report_error(error: &Error, json_output: bool, log_format: Option<LogFormat>)
     ExitCode::from(exit_code(error.code()))
 }
 
-/// Maps an error code to a process exit code. The exit codes are a stable interface; `catstore help` lists
+/// Maps an error code to a process exit code. The exit codes are a stable interface; `man catstore` lists
 /// them.
 fn exit_code(code: ErrorCode) -> u8 {
     match code {

@@ -14,6 +14,7 @@
 
 mod admin;
 mod exit;
+mod help;
 mod keys;
 mod options;
 mod run;
@@ -38,12 +39,10 @@ catstore is a distributed key-value store in a single binary. It speaks HTTP
 and the Redis protocol, and replicates data with Raft. Acknowledged writes are
 durable, and reads are linearizable unless you request a stale read.";
 
-const MANUAL: &str = include_str!("manual.txt");
-
 /// The parsed command line.
 #[derive(Debug, Parser)]
-#[command(name = "catstore", version, about = "A distributed key-value store", long_about = LONG_ABOUT)]
-#[command(after_long_help = MANUAL, after_help = "Run `catstore help` for examples and exit codes.")]
+#[command(name = "catstore", version, long_about = LONG_ABOUT)]
+#[command(about = "A distributed key-value store that speaks Redis and HTTP")]
 #[command(arg_required_else_help = true, max_term_width = 110, propagate_version = false)]
 pub struct Cli {
     /// The subcommand to run.
@@ -63,7 +62,7 @@ pub enum CliCommand {
     Master(nodes::MasterArgs),
     /// Run a worker, which stores keys and values
     Worker(nodes::WorkerArgs),
-    /// Store a value under a key
+    /// Store a value under a key (alias: set)
     #[command(visible_alias = "set")]
     Put(put::Args),
     /// Store the contents of a file under a key
@@ -95,7 +94,7 @@ pub enum CliCommand {
     /// change. If it cannot continue, for example after `catstore clear`, the command fails. With --initial, it
     /// prints `reset` and lists the keys again instead.
     Watch(watch::Args),
-    /// Give each application a database with a name, a size limit and tokens
+    /// Give each application a database with a size limit and tokens
     #[command(subcommand)]
     Database(database::Command),
     /// Delete every key in a group, or in all groups
@@ -106,31 +105,31 @@ pub enum CliCommand {
     Open(maintenance::CloseArgs),
     /// Show the state of servers, groups and migrations
     Status(status::Args),
-    /// Show the busiest databases, commands, keys and clients of the cluster
+    /// Show the busiest databases, commands, keys and clients
     ///
     /// The figures are estimated from a sample of the last ten seconds. A slow client, a hot key or a slow disk is
     /// named at the top.
     Top(activity::TopArgs),
-    /// Show the slowest recent requests of all nodes, and why they were slow
+    /// Show the slowest recent requests, and why they were slow
     ///
     /// EVALUATION is a request's own work. FSYNC and REPLICATION are waits for the leader's disk and for its
     /// followers. QUEUE is the rest: other requests, the network or an election. A request that hits a limit is
     /// recorded however fast it is.
     Slowlog(activity::SlowLogArgs),
-    /// Continue with the data of one server, after a majority was lost or rolled back
+    /// Continue from one server after a majority was lost or rolled back
     ///
     /// Restarts its group from that replica, which may lose acknowledged writes. If the masters have lost their quorum
     /// too, the server replaces them. Without --accept-data-loss, only reports what may be lost.
     Promote(maintenance::PromoteArgs),
     /// Distribute the data evenly across groups
     Rebalance(rebalance::Args),
-    /// Remove a server or worker from its group, or a group from the cluster
+    /// Remove a server, a worker or a group
     Drain(rebalance::DrainArgs),
     /// Check stored data and repair it from other replicas
     Verify(verify::Args),
     /// Write an online backup as a tar archive, or archive every write
     Backup(backup::Args),
-    /// Show when keys were created, changed and deleted, or each change of one key
+    /// Show when keys were created, changed and deleted
     ///
     /// Reads the repository of `catstore backup --follow`. The chart counts each key once for every transaction that wrote
     /// it. Expiry, eviction and migration do not count. The times are valid for `catstore undo`.
@@ -142,7 +141,7 @@ pub enum CliCommand {
     /// Compares each selected key before the period, after it and now, shows what it would do, and asks. Applications can
     /// keep writing. A key or an element that has changed again is a conflict, and is left alone. The exit code is then 1.
     Undo(undo::Args),
-    /// Copy the keys of Redis or Valkey, from a running server or from its files
+    /// Copy the keys of Redis or Valkey, from a server or its files
     ///
     /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without downtime, run
     /// it with --follow, and then once more with --cut-over. Whatever cannot be imported is reported on standard error.
@@ -185,9 +184,10 @@ impl Cli {
     pub fn parse_args() -> Result<Cli, clap::Error> {
         match ignore_unset_env(Cli::command()).try_get_matches() {
             Ok(matches) => Cli::from_arg_matches(&matches),
-            // Parse again with the unmodified command, so that the help text also lists the environment variables
-            // that were ignored above.
-            Err(error) if error.kind() == ErrorKind::DisplayHelp => Cli::try_parse(),
+            // Parse again with all of the help, which also lists the environment variables that were ignored above.
+            Err(error) if help::is_requested(&error) => {
+                Cli::from_arg_matches(&help::command().try_get_matches()?)
+            }
             Err(error) => Err(suggest_master_option(error)),
         }
     }
@@ -230,9 +230,7 @@ impl Cli {
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),
-            CliCommand::Manual { dir } => {
-                clap_mangen::generate_to(Cli::command(), &dir).map_err(get::write_error(&dir))
-            }
+            CliCommand::Manual { dir } => help::write_man_pages(&dir).map_err(get::write_error(&dir)),
             CliCommand::ScriptCompiler => kv::run_compiler()
                 .map_err(|error| Error::new(ErrorCode::Io, "cannot run the script compiler").cause(error)),
             CliCommand::Completions { shell } => {
@@ -318,13 +316,6 @@ mod tests {
                 let expected = format!("CATSTORE_{}", arg.get_id().as_str().to_uppercase());
                 assert_eq!(arg.get_env(), Some(expected.as_ref()), "{role}");
             }
-        }
-    }
-
-    #[test]
-    fn manual_fits_in_80_columns() {
-        for line in LONG_ABOUT.lines().chain(MANUAL.lines()) {
-            assert!(line.chars().count() < 80, "{line}");
         }
     }
 }

@@ -158,13 +158,31 @@ fn demo_prints_commands_that_work_in_any_directory() {
 }
 
 #[test]
-fn help_fits_in_80_columns() {
+fn help_fits_on_two_screens() {
+    let env = TestEnv::new();
+    let help = env.run(&["--help"]).assert_exit(0).text();
+    assert!(help.lines().count() <= 48, "{help}");
+    assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
+    assert_eq!(env.run(&["-h"]).assert_exit(0).text(), help);
+    assert_eq!(env.run(&["help"]).assert_exit(0).text(), help);
+    assert_eq!(env.run(&[]).stderr, help);
+}
+
+#[test]
+fn subcommands_and_man_pages_have_the_examples() {
     let env = TestEnv::new();
     let mut command = env.command(binary());
-    command.arg("help").env("COLUMNS", "80");
+    command.args(["help", "server"]).env("COLUMNS", "80");
     let help = run_command(command, &[]).assert_exit(0).text();
-    assert!(help.lines().all(|line| line.chars().count() <= 80), "{help}");
-    assert!(help.contains(include_str!("../../../src/cmd/manual.txt")), "the examples were wrapped:\n{help}");
+    assert!(
+        help.contains("  catstore server --peers alpha,beta,gamma --token-file catstore-token\n"),
+        "{help}"
+    );
+
+    env.run(&["manual", "."]).assert_exit(0);
+    let page = |name: &str| fs::read_to_string(env.path("cwd").join(name)).unwrap();
+    assert!(page("catstore.1").contains("Exit codes:"));
+    assert!(page("catstore-database-drop.1").contains("catstore database drop pages"));
 }
 
 #[test]
