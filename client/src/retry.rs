@@ -3,7 +3,7 @@
 //! - A permanent error ends the request. So does an unknown outcome, unless the request is idempotent. Writes
 //!   become idempotent by carrying a request ID.
 //! - After any other failure, the next candidate node is tried. The client backs off first if the node is
-//!   overloaded or unavailable, if the request was misdirected, or if every candidate has been tried. The backoff
+//!   overloaded or unavailable, if the routes are out of date, or if every candidate has been tried. The backoff
 //!   is exponential, and the topology is refreshed after each backoff.
 //! - Once an attempt may have been applied, only a reply from the state machine can determine the outcome of the
 //!   request. Any other rejection proves only that the rejected attempt wrote nothing; the earlier one may still
@@ -67,9 +67,9 @@ fn decide(code: ErrorCode, state: AttemptState) -> RetryAction {
         return RetryAction::GiveUp;
     }
     // A store that an operator closed or whose disk failed will not recover on its own. Only another
-    // member of the group can serve the request.
+    // member of the group can serve the request. The same holds for a follower.
     let is_node_broken = matches!(code, ErrorCode::Closed | ErrorCode::StorageFailure | ErrorCode::Internal);
-    if is_node_broken && state.members_left {
+    if (is_node_broken || code == ErrorCode::NotLeader) && state.members_left {
         return RetryAction::NextNode;
     }
     let advice = code.retry_advice();
@@ -354,6 +354,8 @@ mod tests {
             ),
             ("overloaded", ErrorCode::Overloaded, OTHERS_LEFT, RetryAction::BackOff),
             ("no leader", ErrorCode::NoQuorum, MEMBERS_LEFT, RetryAction::BackOff),
+            ("a follower, a member left", ErrorCode::NotLeader, MEMBERS_LEFT, RetryAction::NextNode),
+            ("only followers", ErrorCode::NotLeader, NONE_LEFT, RetryAction::BackOff),
             ("moved", ErrorCode::Moved, OTHERS_LEFT, RetryAction::BackOff),
             ("closed, a member left", ErrorCode::Closed, MEMBERS_LEFT, RetryAction::NextNode),
             ("closed", ErrorCode::Closed, OTHERS_LEFT, RetryAction::GiveUp),

@@ -48,7 +48,7 @@ pub(crate) enum Target<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Candidates {
     pub addresses: Vec<String>,
-    /// The number of leading entries in `addresses` that are members of the owning group.
+    /// The number of leading entries in `addresses` that are members of the owning group, which may be the masters.
     pub member_count: usize,
 }
 
@@ -93,7 +93,7 @@ impl RoutingTable {
             others.extend(Some(&self.contact).filter(|contact| !contact.is_empty()));
         }
         others.sort_by_key(|address| self.is_suspect(address));
-        let count = members.len();
+        let count = if target == Target::Masters { others.len() } else { members.len() };
         let members = members.into_iter().map(|member| &member.address);
         Candidates { addresses: members.chain(others).cloned().collect(), member_count: count }
     }
@@ -313,7 +313,7 @@ mod tests {
         );
         assert_eq!(nodes(Target::Group(1)).addresses, ["w1:1", "m:1", "w0:1", "w2:1", "s:1"]);
         assert_eq!(nodes(Target::Any).addresses, ["m:1", "w0:1", "w2:1", "w1:1", "s:1"]);
-        assert_eq!(nodes(Target::Masters).addresses, ["m:1"]);
+        assert_eq!(nodes(Target::Masters), Candidates { addresses: vec!["m:1".into()], member_count: 1 });
     }
 
     #[test]
