@@ -366,7 +366,8 @@ impl<'a> CutOver<'a> {
         loop {
             let started = Instant::now();
             self.catch_up(deadline)?;
-            if started.elapsed() <= MAX_LAG_TO_BEGIN {
+            // After the deadline, a round succeeds only if nothing is missing. It may still be slow, as on a distant link.
+            if started.elapsed() <= MAX_LAG_TO_BEGIN || started >= deadline {
                 return Ok(());
             }
         }
