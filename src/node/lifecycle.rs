@@ -228,12 +228,15 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     listener.stop_accepting();
     node.shared.stopping.send_replace(true);
     let mut idle_polls = 0;
-    wait_until((Instant::now() + DRAIN_TIMEOUT).min(deadline - CLOSE_RESERVE), || {
+    let has_drained = wait_until((Instant::now() + DRAIN_TIMEOUT).min(deadline - CLOSE_RESERVE), || {
         let connections = [&node.metrics.connections, &node.draining_connections];
         let is_idle = connections.iter().all(|count| count.load(Ordering::Relaxed) == 0);
         idle_polls = if is_idle { idle_polls + 1 } else { 0 };
         idle_polls >= IDLE_POLLS && !node.push.is_delivering_messages()
     });
+    if !has_drained {
+        log::info!("timed out waiting for requests to finish; closing their connections");
+    }
     listener.stop();
     let closing = spawn_thread("close", move || {
         for store in stores {
