@@ -44,6 +44,7 @@ pub use http_client::{Reply, Session, percent_encode};
 pub use node_process::{Node, NodeSpec};
 pub use test_env::{ChildGuard, CmdOutput, TestEnv, binary, free_port, run_command};
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use std::fs;
 use std::io::Write as _;
@@ -98,6 +99,22 @@ pub fn skip(reason: &str) {
         "CI is set, and this test cannot run: {reason}"
     );
     report_skipped(reason);
+}
+
+/// Raises the soft limit on open files, which is 1,024 in most login sessions, to the hard limit.
+fn raise_open_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    // This fails where the hard limit is infinite.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}
+
+/// Returns whether the limit on open files lets a node have `count` clients. If not, [skips](skip) the test.
+pub fn allows_clients(count: u64) -> bool {
+    let is_allowed = getrlimit(Resource::Nofile).maximum.is_none_or(|files| files >= 4 * count);
+    if !is_allowed {
+        skip("the limit on open files is too low");
+    }
+    is_allowed
 }
 
 fn report_skipped(reason: &str) {

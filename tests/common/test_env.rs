@@ -94,6 +94,7 @@ impl TestEnv {
     /// Creates an empty environment.
     #[expect(clippy::new_without_default, reason = "it creates directories")]
     pub fn new() -> TestEnv {
+        super::raise_open_file_limit();
         let dir = tempfile::Builder::new()
             .prefix("catstore-test-")
             .tempdir()

@@ -22,7 +22,6 @@ use catstore_harness::{
     Node, StopOnDrop, TestEnv, WAIT_TIMEOUT, peak_rss_bytes, rss_bytes, sleep_ms, wait_until, wait_up_to,
 };
 use parking_lot::{Mutex, RwLock};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::sync::atomic::Ordering::SeqCst;
@@ -221,8 +220,6 @@ impl Simulation {
 #[test]
 fn master_manages_many_groups() {
     let total = setting("GROUP_COUNT", 2.0) as u32;
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("raise the limit on open files");
     let env = TestEnv::new();
     let master = env.start("master", &["--replicas", &REPLICAS.to_string()]);
     let mut connection = Connection::open(master.port);

@@ -6,7 +6,7 @@ use catstore_harness::probes::{Complaints, Probes};
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::slow_faults::{pause, set_cpu_quota, set_sync_delay};
 use catstore_harness::{Fleet, Links, StopOnDrop, sleep_ms, slot_counts, wait_until};
-use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
+use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[test]
@@ -98,11 +98,9 @@ fn subscriber_is_disconnected_at_the_first_message_that_its_node_has_missed() {
 #[test]
 fn thousands_of_clients_wait_for_an_election() {
     const CLIENTS: i64 = 2500;
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    if maximum.is_some_and(|files| files < 4 * CLIENTS as u64) {
-        return catstore_harness::skip("the limit on open files is too low");
+    if !catstore_harness::allows_clients(CLIENTS as u64) {
+        return;
     }
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
     let _turn = catstore_harness::heavy_test();
     let mut fleet = Fleet::start(3, Links::Direct, &[]);
     let leader = fleet.leader();

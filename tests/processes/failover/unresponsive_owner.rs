@@ -12,6 +12,9 @@ const PENDING_REQUESTS: usize = 1000;
 
 #[test]
 fn forwarding_node_stays_responsive_and_times_out_pending_requests() {
+    if !catstore_harness::allows_clients(PENDING_REQUESTS as u64) {
+        return;
+    }
     let cluster = SplitCluster::start();
     let second = cluster.env.worker(&cluster.master);
     second.put("A", "happy");

@@ -186,6 +186,9 @@ fn waiter_is_served_after_its_key_migrates() {
 
 #[test]
 fn waiters_delay_neither_other_requests_nor_shutdown() {
+    if !catstore_harness::allows_clients(2100) {
+        return;
+    }
     let _turn = catstore_harness::heavy_test();
     let mut cluster = Cluster::start();
     let mut waiters: Vec<Redis> = (0..2100).map(|_| connect(cluster.gateway())).collect();
