@@ -97,7 +97,7 @@ demo: setup target/headers/standard.h
 	@scripts/run-in-foreground "$(CARGO_TARGET)/demo/catstore" demo
 
 test: setup
-	@scripts/setup test
+	@scripts/setup test || echo 'test: continuing without them; the tests that need them are skipped'
 	@scripts/test $(ONLY)
 
 test-random:

@@ -117,6 +117,16 @@ pub fn allows_clients(count: u64) -> bool {
     is_allowed
 }
 
+/// Returns whether `program` is installed. If not, [skips](skip) the test.
+pub fn has_program(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+    if !is_installed {
+        skip(&format!("{program} is missing; `scripts/setup test` installs it"));
+    }
+    is_installed
+}
+
 fn report_skipped(reason: &str) {
     let line = format!("skipped {}: {reason}\n", std::thread::current().name().unwrap_or_default());
     match std::env::var_os("CATSTORE_SKIPPED_TESTS") {

@@ -150,8 +150,8 @@ pub fn current_redis() -> Option<String> {
 }
 
 /// Returns the builds of Redis and Valkey that `CATSTORE_TEST_SERVERS` lists, separated by spaces. The default is the one
-/// that the system has.
+/// that the system has. One that is missing is skipped.
 pub fn servers_to_test() -> Vec<String> {
     let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
-    list.split(' ').map(str::to_owned).collect()
+    list.split(' ').filter(|program| super::has_program(program)).map(str::to_owned).collect()
 }

@@ -29,6 +29,9 @@ fn env_with_certificate() -> TestEnv {
 
 #[test]
 fn invalid_certificate_does_not_replace_a_valid_one() {
+    if !catstore_harness::has_program("openssl") {
+        return;
+    }
     let env = env_with_certificate();
     let server = env.server(&TLS);
     let connects = |ca: &str| {
@@ -56,6 +59,9 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
 
 #[test]
 fn unusable_certificate_is_reported_with_the_reason() {
+    if !catstore_harness::has_program("openssl") {
+        return;
+    }
     let env = env_with_certificate();
     let self_signed = |key: &str, options: &str| {
         format!(

@@ -37,6 +37,9 @@ fn shell(env: &TestEnv, node: &Node, line: &str) -> CmdOutput {
 
 #[test]
 fn http_and_redis_require_tls() {
+    if !catstore_harness::has_program("redis-cli") {
+        return;
+    }
     let env = TestEnv::new();
     let nodes = start_cluster(&env, 1);
     // Larger than the socket buffers, so that the TLS layer has to buffer output.

@@ -247,6 +247,9 @@ fn keys_are_not_copied_into_a_cache_unasked() {
 
 #[test]
 fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (_redis, port) = start_redis_server(
         &cluster.env,
@@ -276,6 +279,9 @@ fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
 
 #[test]
 fn killed_import_leaves_no_pin() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (_redis, port) = start_redis_server(&cluster.env, "redis-server", &[]);
     let _other = cluster.add_group();

@@ -154,6 +154,9 @@ fn check_without_running(command: &str) {
 
 #[test]
 fn commands_work_as_written() {
+    if !catstore_harness::has_program("redis-cli") {
+        return;
+    }
     let mut shell = Shell::new();
     for command in shell_commands(README) {
         println!("$ {command}");

@@ -3,6 +3,9 @@
 use std::process::Command;
 
 fn run(steps: &str) {
+    if !catstore_harness::has_program("python3") {
+        return;
+    }
     let probe =
         Command::new("unshare").args(["--net", "--mount", "ip", "link", "add", "type", "veth"]).output();
     if !probe.is_ok_and(|output| output.status.success()) {

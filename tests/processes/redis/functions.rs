@@ -208,6 +208,9 @@ fn libraries_are_in_archives_and_repositories() {
 
 #[test]
 fn libraries_move_to_and_from_redis() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let mut shop = log_in(&cluster.server, &issue_token(&cluster, &["create", "shop"]));
     load(&mut shop, "f", "return 'shop'");

@@ -149,6 +149,9 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
 
 #[test]
 fn source_that_restarts_empty_does_not_erase_the_copy() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (server, port) = start_source(&cluster.env, "redis-server");
     Redis::connect(port).unwrap().pipeline(&["SET other 1", "SELECT 2", "SET kept 1"]);
@@ -186,6 +189,9 @@ fn source_that_restarts_empty_does_not_erase_the_copy() {
 
 #[test]
 fn locked_keys_expire_only_when_the_source_says_so() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (_server, port) = start_source(&cluster.env, "redis-server");
     let url = format!("redis://127.0.0.1:{port}");
@@ -206,6 +212,9 @@ fn locked_keys_expire_only_when_the_source_says_so() {
 
 #[test]
 fn cut_over_refuses_whatever_could_lose_a_write() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (_server, port) = start_source(&cluster.env, "redis-server");
     let (_replica, replica_port) = start_source(&cluster.env, "redis-server");
@@ -254,6 +263,9 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
 
 #[test]
 fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let _turn = catstore_harness::heavy_test();
     let cluster = Cluster::start();
     let (_server, port) = start_source(&cluster.env, "redis-server");
@@ -318,6 +330,9 @@ fn signal_at_probe(proxy: TcpListener, port: u16, process: Pid, signal: Signal) 
 
 #[test]
 fn interrupted_cut_over_leaves_the_source_serving() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let (_server, port) = start_source(&cluster.env, "redis-server");
     let url = format!("redis://127.0.0.1:{port}");

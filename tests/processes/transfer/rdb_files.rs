@@ -61,6 +61,9 @@ fn every_type_survives_a_round_trip_through_two_groups() {
 
 #[test]
 fn redis_cli_downloads_the_databases_of_its_token() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start();
     let created = cluster.run(&["database", "create", "shop", "--json"]).assert_exit(0).json();
     let token = created["token"].as_str().unwrap();
@@ -92,6 +95,9 @@ fn redis_cli_downloads_the_databases_of_its_token() {
 
 #[test]
 fn a_large_element_is_downloaded_through_another_node() {
+    if !catstore_harness::has_program("redis-cli") {
+        return;
+    }
     let _turn = catstore_harness::heavy_test();
     let cluster = Cluster::start_with(&["--command-timeout", "30s"]);
     // This exceeds a reply on the control channel.

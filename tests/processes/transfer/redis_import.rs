@@ -28,6 +28,9 @@ fn url(address: &str) -> String {
 
 #[test]
 fn imports_every_type_into_two_groups() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let env = TestEnv::new();
     let cluster = Cluster::of(env.server(&[]), env);
     let _second = cluster.add_group();
@@ -64,6 +67,9 @@ fn imports_every_type_into_two_groups() {
 
 #[test]
 fn reports_keys_that_cannot_be_imported() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let (_server, address, mut source) = start_redis(&cluster.env);
     let too_long: String = "x".repeat(17 << 20);
@@ -101,6 +107,9 @@ fn reports_keys_that_cannot_be_imported() {
 
 #[test]
 fn large_list_survives_a_leader_failure() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let mut group = Group::start(3, &[]);
     let (_server, address, mut source) = start_redis(&group.env);
     let push =
@@ -173,6 +182,9 @@ fn appendonlydir_is_imported_whole_or_not_at_all() {
 
 #[test]
 fn dry_run_names_what_catstore_lacks() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
     let env = TestEnv::new();
     let (_server, address, mut source) = start_redis(&env);
     source.pipeline(&["SWAPDB 0 1", "GET a", "CONFIG SET maxmemory 1gb maxmemory-policy allkeys-lru"]);
