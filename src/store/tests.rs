@@ -107,7 +107,7 @@ pub(super) fn install<G: Generations>(
 /// the row `a` = `1`.
 pub(super) fn on_leveldb(suite: impl Fn(&mut dyn FnMut() -> (SegmentLog, LevelDbGenerations))) {
     let dir = tempfile::tempdir().unwrap();
-    create(dir.path(), &rows(&[("a", Some("1"))])).1.close(Duration::from_secs(10)).unwrap();
+    create(dir.path(), &rows(&[("a", Some("1"))])).1.close(Duration::from_secs(60)).unwrap();
     suite(&mut || open(dir.path()));
 }
 
@@ -190,7 +190,7 @@ fn replaced_generation_stays_readable_until_dropped() {
 
 /// Polls `condition` until it is true. Panics after ten seconds.
 pub(super) fn eventually(condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "condition not met within ten seconds");
         std::thread::sleep(Duration::from_millis(1));
@@ -207,7 +207,7 @@ fn only_the_live_generation_remains_on_disk() {
         names.sort();
         names
     };
-    let timeout = Duration::from_secs(10);
+    let timeout = Duration::from_secs(60);
     let (mut log, mut generations) = create(dir.path(), &rows(&[]));
     generations.replace(&rows(&[]), &mut log).unwrap();
     generations.close(timeout).unwrap();

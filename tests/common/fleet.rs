@@ -183,7 +183,7 @@ impl Fleet {
     /// Waits until every worker has reached the leader's current applied index.
     pub fn wait_for_catch_up(&self) {
         let applied = |status: &Value| status["applied"].as_u64().expect("the index is a number");
-        let target = applied(&self.worker_status(self.leader()).expect("get the leader's status"));
+        let target = applied(&wait_until("the leader reports", || self.worker_status(self.try_leader()?)));
         for index in 0..self.members.len() {
             wait_until(&format!("worker {index} has applied entry {target}"), || {
                 (applied(&self.worker_status(index)?) >= target).then_some(())

@@ -56,6 +56,9 @@ use std::time::{Duration, Instant};
 /// The deadline of every wait. It only catches hangs, so no machine should be slow or busy enough to reach it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
+/// Options for nodes whose Redis clients must get no error, even if a busy machine makes an election or a large write slow.
+pub const PATIENT: [&str; 2] = ["--command-timeout", "60s"];
+
 /// Waits until no other heavy test is running, and keeps the others waiting until the result is dropped. A test is heavy
 /// if it needs over 15 seconds of CPU time, or if it would fail beside such a test. Most tests only wait for timers.
 #[must_use]

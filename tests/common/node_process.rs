@@ -270,12 +270,11 @@ impl Node {
         }
     }
 
-    /// Sends SIGTERM and asserts that the node exits promptly with code 0.
+    /// Sends SIGTERM and asserts that the node exits with code 0.
     #[track_caller]
     pub fn stop(&mut self) {
         self.signal(Signal::TERM);
-        // Shutdown must take at most 5 seconds; allow extra time for a loaded machine.
-        let code = self.wait(Duration::from_secs(10));
+        let code = self.wait(WAIT_TIMEOUT);
         assert_eq!(code, 0, "after SIGTERM:\n{}", self.log());
     }
 

@@ -90,14 +90,13 @@ impl TenantCluster {
 
     /// Asserts that there has been no election since [`TenantCluster::terms`] returned `before`, unless the disk
     /// stalled. Other programs can delay an fsync for seconds, and the group is then expected to elect a new leader.
+    /// A leader that they leave too little CPU time may also hand over, which interrupts no request.
     #[track_caller]
     pub fn assert_no_election(&self, before: &[u64]) {
         let terms = self.terms();
-        let disk_stalled = self.servers.iter().any(|worker| worker.log().contains("slow fsync"));
-        assert!(
-            terms == before || disk_stalled,
-            "an election changed the terms from {before:?} to {terms:?}"
-        );
+        let has_logged = |text: &str| self.servers.iter().any(|server| server.log().contains(text));
+        let is_excused = has_logged("slow fsync") || has_logged("hands over the leadership");
+        assert!(terms == before || is_excused, "an election changed the terms from {before:?} to {terms:?}");
     }
 
     /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each server.

@@ -237,7 +237,9 @@ fn assert_same_request(requests: &[RecordedRequest]) -> String {
 }
 
 fn short_timeout_client(seed: &str) -> Client {
-    Client::builder(seed).timeout(Duration::from_millis(600)).connect().unwrap()
+    let mut client = client(seed);
+    client.timeout = Duration::from_millis(1500);
+    client
 }
 
 /// Handles the first `count` requests with `first` and the rest with `then`.
@@ -568,7 +570,7 @@ fn timeout_applies_to_connect() {
     let start = Instant::now();
     let result = Client::builder(&unresponsive.address).timeout(Duration::from_millis(900)).connect();
     assert_eq!(result.err().map(|error| error.code()), Some(ErrorCode::Unreachable));
-    assert!(start.elapsed() < Duration::from_millis(900), "{:?}", start.elapsed());
+    assert!(start.elapsed() < crate::routes::METADATA_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[test]

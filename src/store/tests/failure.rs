@@ -177,7 +177,7 @@ fn failed_replace_keeps_the_old_generation() {
     fs::write(&next, "").unwrap();
     assert!(generations.replace(&rows("b", "2"), &mut log).is_err());
     assert_eq!(generations.live().get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
-    generations.close(Duration::from_secs(10)).unwrap();
+    generations.close(Duration::from_secs(60)).unwrap();
     fs::remove_file(next).unwrap();
     assert_eq!(open(dir.path()).1.live().get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
 }
@@ -203,7 +203,7 @@ fn failed_install_keeps_both_generations_until_the_next_start() {
     fs::create_dir(&next).unwrap();
     assert!(install((&mut log, &mut generations), built, 7).is_err());
     assert_eq!(generations.live().get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
-    generations.close(Duration::from_secs(10)).unwrap();
+    generations.close(Duration::from_secs(60)).unwrap();
     assert!(dir.path().join("state/000002").is_dir(), "the log may already refer to the new generation");
     fs::remove_dir(next).unwrap();
     drop(log);
@@ -225,7 +225,7 @@ fn failed_build_does_not_affect_the_live_generation() {
     let live = install((&mut log, &mut generations), built, 7).unwrap();
     assert_eq!(live.get(b"b").unwrap().as_deref(), Some(&b"2"[..]));
     drop(live);
-    generations.close(Duration::from_secs(10)).unwrap();
+    generations.close(Duration::from_secs(60)).unwrap();
     assert!(!dir.path().join("state/000002").exists());
 }
 

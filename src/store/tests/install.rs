@@ -211,7 +211,7 @@ fn directory_stays_locked_until_the_last_view_is_dropped() {
     assert_eq!(error.code(), ErrorCode::DataDirInUse);
     assert!(error.to_string().contains("is in use by process"), "{error}");
     drop(view);
-    let deadline = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(60);
     while DataDir::open(dir.path(), NodeKind::Worker).is_err() {
         assert!(Instant::now() < deadline, "the lock was not released");
         std::thread::yield_now();

@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::time::Duration;
 
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn scan_view(view: &dyn View, from: &[u8], to: &[u8]) -> Vec<(String, String)> {
     let mut found = Vec::new();

@@ -7,7 +7,9 @@
 use catstore_client::Client;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Group, Node, NodeSpec, Rng, TestEnv, binary, free_port, list_files, wait_until};
+use catstore_harness::{
+    Group, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, wait_until,
+};
 use rustix::process::Signal;
 
 /// Returns the old and the new program.
@@ -57,7 +59,8 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let [previous_bin, next_bin] = programs();
     let seed = port.to_string();
     let start = |role, port, args: &[&str]| {
-        NodeSpec { program: previous_bin.clone(), ..env.node_spec(role, port, args) }.spawn()
+        NodeSpec { program: previous_bin.clone(), ..env.node_spec(role, port, &[args, &PATIENT].concat()) }
+            .spawn()
     };
     let mut nodes: Vec<Node> = vec![start("master", port, &[])];
     nodes.extend((0..3).map(|_| start("worker", free_port(), &["--master", &seed, "--clone", "0"])));
@@ -135,7 +138,8 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     let ports = [(); 3].map(|()| free_port());
     let peers = ports.map(|port| port.to_string()).join(",");
     let launch = |port| {
-        NodeSpec { program: old.clone(), ..env.node_spec("server", port, &["--peers", &peers]) }.launch()
+        let spec = env.node_spec("server", port, &PATIENT).with_option("--peers", &peers);
+        NodeSpec { program: old.clone(), ..spec }.launch()
     };
     let mut servers = Vec::from(ports.map(launch));
     servers.iter_mut().for_each(Node::wait_ready);

@@ -31,7 +31,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     let changed = [Value::Integer(1), Value::Integer(1)];
 
     // Keys are copied in order, so the filler keys prolong the migration until the copied TTLs have expired.
-    for number in 0..18 {
+    for number in 0..34 {
         assert_eq!(run_for_each_tag("SET", &format!("~filler{number}"), &filler), ok);
     }
     let names = ["expired", "extended", "overwritten", "persisted"];
@@ -43,7 +43,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
         plan.text().contains("8192 slots").then_some(())
     });
     for name in names {
-        assert_eq!(run_for_each_tag("EXPIRE", name, b"8"), changed);
+        assert_eq!(run_for_each_tag("EXPIRE", name, b"16"), changed);
     }
     env.run_at(&source, &["rebalance", "--no-wait"]).assert_exit(0);
     wait_until("the target has the keys with their TTLs", || {
@@ -59,7 +59,7 @@ fn values_survive_ttl_changes_while_their_slots_are_copied() {
     // The imported key that did expire is removed, and so are all unreferenced chunks.
     wait_until("garbage collection has finished on the target", || {
         let status = worker_status(&target);
-        (status["keys"] == 18 + 3 && status["unreferenced_bytes"] == 0).then_some(())
+        (status["keys"] == 34 + 3 && status["unreferenced_bytes"] == 0).then_some(())
     });
     for key in keys("persisted").into_iter().chain(keys("extended")) {
         source.assert_value(key, &chunked);

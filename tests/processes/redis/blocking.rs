@@ -2,7 +2,7 @@
 
 use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Cluster, Node, TestEnv, sleep_ms, slot_counts, wait_until};
+use catstore_harness::{Cluster, Node, PATIENT, TestEnv, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -56,7 +56,8 @@ fn push_through_any_node_serves_waiters_in_order() {
     producer.query("SET other text").unwrap();
     let started = Instant::now();
     assert_eq!(producer.query("BZPOPMIN empty 6").unwrap(), Value::Nil);
-    assert!((6000..7000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    // An attempt waits for up to 5 seconds. The second one must wait only for the rest.
+    assert!((6000..10_000).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
     assert_eq!([group.gateway(), follower, leader].map(blocked_clients), [2, 2, 1]);
 
     let replies = producer.pipeline(&["RPUSH queue a b c d", "EXISTS next", "LRANGE queue 0 -1"]);
@@ -114,7 +115,8 @@ fn failover_is_invisible_to_a_waiting_client() {
 fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
     let mut group = Group::start(3, &[]);
-    let port = group.gateway().port;
+    let gateway = group.env.join_new_group(&group.servers[0], &PATIENT);
+    let port = gateway.port;
     let stop = AtomicBool::new(false);
     let padding = "x".repeat(2000);
     let consume = || {

@@ -50,7 +50,7 @@ fn expiry_notifies_subscribers_and_invalidates_caches() {
     cache.query("SUBSCRIBE __redis__:invalidate").unwrap();
     events.query("SUBSCRIBE __keyspace@0__:h").unwrap();
     client.pipeline(&["CONFIG SET notify-keyspace-events KA", &format!("CLIENT TRACKING ON REDIRECT {id}")]);
-    client.pipeline(&["HSETEX h PX 1000 FIELDS 1 a 1", "HSETEX h PX 3500 FIELDS 1 b 1", "HGETALL h"]);
+    client.pipeline(&["HSETEX h PX 1000 FIELDS 1 a 1", "HSETEX h PX 8000 FIELDS 1 b 1", "HGETALL h"]);
     assert_eq!(cache.read().unwrap().text(), "message __redis__:invalidate h");
     let names = [(); 7].map(|()| events.read().unwrap().text().replace("message __keyspace@0__:h ", ""));
     assert_eq!(names.join(" "), "hset hexpire hset hexpire hexpired hexpired del");

@@ -3,7 +3,9 @@
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::collections::assert_same_keys;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Node, NodeSpec, Rng, TestEnv, free_port, peak_rss_bytes, slot_counts, wait_until};
+use catstore_harness::{
+    Node, NodeSpec, PATIENT, Rng, TestEnv, free_port, peak_rss_bytes, slot_counts, wait_until,
+};
 
 const MIB: usize = 1 << 20;
 
@@ -19,7 +21,8 @@ impl LimitedServer {
         let cgroup = Cgroup::new("memory").inspect(|cgroup| cgroup.set_limit(&memory.to_string()));
         // Tests are slower than a release build, and share their CPUs.
         let size = (memory / 16).to_string();
-        let args = [args, &["--max-transaction-time", "60s", "--max-transaction-size", &size]].concat();
+        let args =
+            [args, &PATIENT, &["--max-transaction-time", "60s", "--max-transaction-size", &size]].concat();
         let spec = env.node_spec("server", free_port(), &args);
         let spec = NodeSpec { cgroup_procs: cgroup.as_ref().map(Cgroup::procs_file), ..spec };
         // Return freed memory to the system, as the allocator of a release build does.

@@ -9,7 +9,7 @@ use catstore_harness::redis_client::{
     Redis, Value, current_redis, encode_command, servers_to_test, start_redis_server,
 };
 use catstore_harness::{
-    ChildGuard, Cluster, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
+    ChildGuard, Cluster, CmdOutput, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -22,6 +22,13 @@ fn follow(env: &TestEnv, url: &str, master: &str, options: &[&str]) -> Backgroun
     let mut command = env.command(binary());
     command.args(["import", url, "--follow", "--master", master]).args(options);
     Background::start(command)
+}
+
+/// Runs a cut-over again for as long as it declines to begin, which it does while a busy machine keeps the import behind.
+fn once_in_step(cut_over: impl Fn() -> CmdOutput) -> CmdOutput {
+    wait_until("the import is in step", || {
+        Some(cut_over()).filter(|output| !output.stderr.contains("nothing was changed: the import is"))
+    })
 }
 
 fn start_source(env: &TestEnv, program: &str) -> (ChildGuard, u16) {
@@ -130,7 +137,8 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
             group.servers[leader].kill_and_restart();
             import.wait_for(&["copying it again", "copied", "in step"]);
 
-            print!("{program}: {}", group.run(&["import", &url, "--cut-over"]).assert_exit(0).text());
+            let output = once_in_step(|| group.run(&["import", &url, "--cut-over"]));
+            print!("{program}: {}", output.assert_exit(0).text());
             import.assert_exit(0);
             source.query("SET late 1").unwrap().assert_error("NOREPLICAS");
             stop.store(true, Ordering::Relaxed);
@@ -227,7 +235,7 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
     source.pipeline(&["SELECT 3", "SET other 1", "SELECT 0"]);
     let url = format!("redis://127.0.0.1:{port}/0");
     let start = || follow(&cluster.env, &url, &cluster.server.address(), &[]);
-    let cut_over = |option: &str| cluster.run(&["import", &url, "--cut-over", option]);
+    let cut_over = |option: &str| once_in_step(|| cluster.run(&["import", &url, "--cut-over", option]));
     let mut import = start();
     import.wait_for(&["in step"]);
     assert!(cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr.contains("not imported: 3"));
@@ -241,17 +249,21 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
     let count = std::thread::scope(|scope| {
         let stopper = StopOnDrop(&stop);
         let writer = scope.spawn(|| {
-            let attempts =
-                std::iter::from_fn(|| (!stop.load(Ordering::Relaxed)).then(|| source.query("INCR count")));
-            attempts.filter(|reply| matches!(reply, Ok(Value::Integer(_)))).count()
+            let mut count = 0;
+            while !stop.load(Ordering::Relaxed) {
+                count += usize::from(matches!(source.query("INCR count"), Ok(Value::Integer(_))));
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            count
         });
         wait_until("the import has a write", || {
             (target.query("EXISTS count").ok()? == Value::Integer(1)).then_some(())
         });
         assert!(cut_over("--writers-stopped").assert_exit(4).stderr.contains("still writes"));
         // None of those that fail may let the source accept writes again.
-        let rivals = [(); 6].map(|()| scope.spawn(|| cut_over("--ignore-other-databases").code));
-        assert!(rivals.map(|rival| rival.join().unwrap()).contains(&0));
+        let rivals = [(); 6].map(|()| scope.spawn(|| cut_over("--ignore-other-databases")));
+        let outputs = rivals.map(|rival| rival.join().unwrap());
+        assert!(outputs.iter().any(|output| output.code == 0), "{outputs:?}");
         drop(stopper);
         writer.join().unwrap()
     });
@@ -401,7 +413,7 @@ fn cut_over_fails_if_the_copy_differs() {
                 format!("HSETEX h{} PX {n}00 FIELDS 1 {n} 1", n / 3),
             ]);
         }
-        let text = cluster.run(&["import", &url, "--cut-over"]).assert_exit(0).text();
+        let text = once_in_step(|| cluster.run(&["import", &url, "--cut-over"])).assert_exit(0).text();
         assert!(text.starts_with("compared the types, values and TTLs of"), "{text}");
     }
 }
