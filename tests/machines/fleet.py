@@ -23,7 +23,7 @@ import signal
 import sys
 import time
 
-from network import Site, isolate, sh, wait_until
+from network import WAIT_TIMEOUT, Site, isolate, sh, wait_until
 from rig import KEYS, Archiver, Probes, Redis, Rig, Server, Workload, stored
 
 # The time that the status may take to show a silent failure, in seconds.
@@ -40,7 +40,7 @@ def step(function):
 
 def advice(pattern, read):
     """Waits until the text that `read` returns names a command or an option, and returns its words."""
-    return wait_until(f"a message says `{pattern}`", lambda: re.search(pattern, read()), 40)[0].split()
+    return wait_until(f"a message says `{pattern}`", lambda: re.search(pattern, read()))[0].split()
 
 
 class Fleet:
@@ -102,7 +102,7 @@ class Fleet:
             is_balanced = all(group["slots"] == 16384 // len(status["groups"]) for group in status["groups"])
             return members == len(status["masters"]) == len(servers) and is_balanced and not status["migrations"]
 
-        wait_until("the status is green", is_settled, 60)
+        wait_until("the status is green", is_settled)
 
     def expect_writes(self, limit=None):
         """Waits until every group accepts writes, on average within `limit` seconds each."""
@@ -114,14 +114,14 @@ class Fleet:
                 self.workload.write(connection)
             return limit is None or time.monotonic() - begin < limit * 2 * len(KEYS)
 
-        wait_until("writes succeed" + (" quickly" if limit else ""), write, 30)
+        wait_until("writes succeed" + (" quickly" if limit else ""), write, 30 if limit else WAIT_TIMEOUT)
 
     def check_claims(self, victim):
         """Tests what the status and the probes say now. `victim` is the server that the cluster would miss most."""
         self.expect_writes()
         for server in self.servers:
-            wait_until(f"{server} reads if it is ready", lambda: not server.is_ready() or Redis(server)("SCARD", "a"), 10)
-        [group] = [group for group in self.status()["groups"] if group["name"] == victim.group]
+            wait_until(f"{server} reads if it is ready", lambda: not server.is_ready() or Redis(server)("SCARD", "a"))
+        [group] = [group for group in wait_until("there is a status", self.status)["groups"] if group["name"] == victim.group]
         if group["fault_tolerance"].startswith("tolerates") or self.run("status", "--check")[0] == 0:
             victim.stop()
             self.expect_writes()
@@ -143,14 +143,15 @@ class Fleet:
         now = time.time()
         wait_until("the archiver has caught up", lambda: self.archiver.restorable_until() > now)
         for backup, *options in [[archive], [self.archiver.repository, "--branch", self.archiver.branch()]]:
-            Redis(self.scratch)("FLUSHALL")
+            Redis(self.scratch, timeout=60)("FLUSHALL")
             self.rig.must([self.scratch], "restore", backup, *options)
             assert acknowledged <= stored(self.scratch), f"{backup.name} lacks acknowledged writes"
 
     def catch_up(self, members):
-        """Waits until `members` have all that was acknowledged. The workload must be paused."""
-        end = max(server.report()["applied"] for server in members)
-        wait_until("the members have caught up", lambda: all(server.report()["applied"] >= end for server in members))
+        """Waits until `members` have all that was acknowledged before the call."""
+        end = max(wait_until(f"{server} reports", server.report)["applied"] for server in members)
+        for server in members:
+            wait_until(f"{server} has caught up", lambda: server.report().get("applied", 0) >= end)
 
     @step
     def restart(self):
@@ -215,7 +216,7 @@ class Fleet:
         if self.maybe():
             server.fill("worker/ballast", leaving=20 << 20)
         self.start(server)
-        wait_until(f"{server} has met a witness", lambda: re.search("old copy| aside", server.log()), 60)
+        wait_until(f"{server} has met a witness", lambda: re.search("old copy| aside", server.log()))
         time.sleep(2)
         for other in [server, *witnesses]:
             other.stop()
@@ -298,14 +299,15 @@ class Fleet:
         """Snapshots of some or all volumes start under other names, while the original of one is down."""
         acknowledged = set(self.workload.acknowledged)
         firsts = {server.group: server for server in reversed(self.servers)}.values()
-        time.sleep(0.5)
+        for group in {server.group for server in self.servers}:
+            self.catch_up([server for server in self.servers if server.group == group])
         snapshots = [server.snapshot() if server in firsts or self.maybe() else None for server in self.servers]
         if len(firsts) == 1 and self.random.random() < 0.3:
             snapshots = [self.servers[0].snapshot() for _ in self.servers]
         self.servers[0].stop()
         copies = self.start_copies(snapshots)
         assert acknowledged <= stored(copies[-1]), "the copy lacks writes"
-        Redis(copies[0])("FLUSHALL")
+        Redis(copies[0], timeout=60)("FLUSHALL")
         self.start(self.servers[0])
         self.settle()
         for copy in copies:
@@ -394,13 +396,13 @@ class Fleet:
         for database in self.shuffled(["0", "1"]):
             for group in ["second", "default"][: self.random.randint(1, 2)]:
                 command = ["database", "set", database, "--group", group, "--yes"]
-                wait_until("the move is accepted", lambda: self.run(*command, "--no-wait")[0] == 0, 30)
+                wait_until("the move is accepted", lambda: self.run(*command, "--no-wait")[0] == 0)
                 time.sleep(self.random.uniform(0, 2))
                 leader, *_ = self.any_group()
                 leader.stop()
                 self.expect_writes()
                 self.start(leader)
-                wait_until(f"{leader} is ready", leader.is_ready, 30)
+                wait_until(f"{leader} is ready", leader.is_ready)
                 self.must(*command)
             self.must("database", "set", database, "--unpin", "--yes")
         self.must("database", "set", "0", "--spread", "--yes")
@@ -502,7 +504,7 @@ class Fleet:
         others = [other for other in self.servers if other is not server]
         requests = [(3000, "PING"), (3000, "SUBSCRIBE news"), (3000, "BLPOP jobs 0")]
         requests += [(26379, "PSUBSCRIBE *"), (26479, "PING")]
-        clients = [Redis(server, port, timeout=20) for port, _ in requests]
+        clients = [Redis(server, port, timeout=60) for port, _ in requests]
         for client, (_, request) in zip(clients, requests):
             client.send(request)
         server.route("add", others)

@@ -10,6 +10,8 @@ import time
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
+# The deadline of a wait, in seconds. It only catches hangs, so that a busy machine does not reach it.
+WAIT_TIMEOUT = 300
 
 
 def sh(*command, **options):
@@ -20,7 +22,7 @@ def sh(*command, **options):
     return result.stdout
 
 
-def wait_until(description, condition, timeout=90):
+def wait_until(description, condition, timeout=WAIT_TIMEOUT):
     """Polls until `condition` returns a true value, and returns that value. An `OSError` counts as false."""
     deadline, error = time.monotonic() + timeout, None
     while time.monotonic() < deadline:

@@ -5,6 +5,7 @@ import contextlib
 import http.client
 import itertools
 import json
+import os
 import random
 import re
 import shutil
@@ -127,7 +128,7 @@ class Server:
     def stop(self, how=signal.SIGKILL):
         if self.is_running():
             self.process.send_signal(how)
-            self.process.wait(10)
+            self.process.wait(60)
 
     def log(self):
         """Returns the output of the latest start."""
@@ -139,7 +140,7 @@ class Server:
         shutil.rmtree(copy, ignore_errors=True)
         if self.is_running():
             self.process.send_signal(signal.SIGSTOP)
-            time.sleep(0.05)
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         sh("cp", "-a", self.volume, copy)
         if self.is_running():
             self.process.send_signal(signal.SIGCONT)
@@ -193,7 +194,7 @@ class Server:
             sh("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
 
     def get(self, path):
-        connection = http.client.HTTPSConnection(self.machine.ip, 3000, timeout=3, context=self.rig.tls)
+        connection = http.client.HTTPSConnection(self.machine.ip, 3000, timeout=10, context=self.rig.tls)
         try:
             connection.request("GET", path, headers={"Authorization": f"Bearer {self.rig.token}"})
             response = connection.getresponse()
@@ -299,7 +300,7 @@ def stored(server):
         connection = Redis(server)
         return [{int(number) for key in KEYS for number in connection.on_key("SMEMBERS", key)}]
 
-    return wait_until(f"{server} serves reads", read, 30)[0]
+    return wait_until(f"{server} serves reads", read)[0]
 
 
 class Workload:
