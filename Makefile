@@ -220,8 +220,8 @@ test-huge-collections: setup
 	    $(CHECKED_TEST) --test processes -- huge_collections:: extreme_shapes:: \
 	    --ignored --nocapture --test-threads 1
 
-test-growth:
-	@scripts/test-clients growth
+test-growth: build-checked
+	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients growth
 
 test-load-balancer: build-checked
 	@CATSTORE_BIN="$(CHECKED_BIN)" scripts/test-clients load-balancer
