@@ -60,6 +60,11 @@ fn report_error(error: &Error, json_output: bool, log_format: Option<LogFormat>)
     ExitCode::from(exit_code(error.code()))
 }
 
+/// Returns whether `error` means that the cluster is unreachable or unavailable, which may pass by itself.
+pub(super) fn is_unavailable(error: &Error) -> bool {
+    exit_code(error.code()) == exit_code(ErrorCode::Unreachable)
+}
+
 /// Maps an error code to a process exit code. The exit codes are a stable interface; `man catstore` lists
 /// them.
 fn exit_code(code: ErrorCode) -> u8 {

@@ -8,8 +8,10 @@ use crate::api::{
 };
 use crate::backoff::Backoff;
 use crate::client::Client;
+use crate::clock::Instant;
 use crate::cluster::overview::describe_critical_domains;
 use crate::cluster::topology::DEFAULT_GROUP;
+use crate::cmd::exit::is_unavailable;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text::{self, or_dash};
@@ -24,6 +26,9 @@ const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a check waits for reports that may be on their way, as they are just after a node has become ready.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
+/// How often `--wait` repeats the check, and how often it says what it is waiting for.
+const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// The share of its limit from which a database is mentioned, as in the alert rules.
 const NEARLY_FULL_PERCENT: u64 = 90;
 /// The number of databases in the table, and in the note on a full disk.
@@ -43,6 +48,9 @@ pub struct Args {
     /// does not replicate them or requests keep failing
     #[arg(long, conflicts_with = "watch")]
     check: bool,
+    /// First wait until --check would succeed, for example after restarting a server
+    #[arg(long, conflicts_with = "watch")]
+    wait: bool,
     #[command(flatten)]
     client: ClientArgs,
 }
@@ -50,6 +58,9 @@ pub struct Args {
 impl Args {
     /// Prints the status.
     pub fn run(self) -> Result<()> {
+        if self.wait {
+            wait_until_healthy(&self.client)?;
+        }
         let client = self.client.connect_patiently()?;
         if !self.watch {
             let mut status = fetch(&client)?;
@@ -73,6 +84,26 @@ impl Args {
             return if self.check { check(&status).and(written) } else { written };
         }
         output::refresh_every_second(|| fetch(&client).map(|status| render(&status)))
+    }
+}
+
+/// Waits for as long as the cluster fails the check, and says why. Fails if the options or the credentials are wrong.
+fn wait_until_healthy(args: &ClientArgs) -> Result<()> {
+    let mut next_report = Instant::now();
+    loop {
+        let error = match args.connect_patiently().and_then(|client| fetch(&client)) {
+            Ok(status) => match check(&status) {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            },
+            Err(error) if is_unavailable(&error) => error,
+            Err(error) => return Err(error),
+        };
+        if Instant::now() >= next_report {
+            output::eprint_line(format!("waiting: {error}"));
+            next_report = Instant::now() + WAIT_REPORT_INTERVAL;
+        }
+        std::thread::sleep(WAIT_POLL_INTERVAL);
     }
 }
 
