@@ -23,7 +23,7 @@ use crate::parallel::parallel_map;
 use crate::store::data_dir::{quarantine, set_aside};
 use crate::store::disk::sync_latencies;
 use crate::store::identity::NodeKind;
-use crate::system;
+use crate::system::{self, service_manager};
 use crate::telemetry::stderr;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -80,6 +80,7 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     handle_signals(node)?;
     spawn_thread("pauses", clock::watch_pauses)?;
     let listener = listen(node)?;
+    service_manager::report_started_soon();
     health::start_probes(node)?;
     let repairing = Arc::clone(node);
     spawn_thread("libraries", move || super::libraries::keep_repairing(&repairing))?;
@@ -89,6 +90,7 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     let port = listener.port();
     spawn_thread("start", move || match start(&starting, port) {
         Ok(line) => {
+            service_manager::report_joined(&starting.view().cluster);
             // A blocked standard output stalls only this thread, and a closed one is no reason to stop.
             let mut out = io::stdout().lock();
             let _ = writeln!(out, "{line}").and_then(|()| out.flush());

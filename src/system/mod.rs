@@ -5,7 +5,9 @@
 mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
+pub mod service_manager;
 
+#[cfg(target_os = "linux")]
 use linux as platform;
 #[cfg(target_os = "macos")]
 use macos as platform;
@@ -14,7 +16,6 @@ pub use platform::{
     lower_thread_priority, own_executable, path_of, peak_resident_bytes, preallocate, prefetch,
     read_without_waiting, resident_bytes, set_user_timeout,
 };
-#[cfg(target_os = "linux")]
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;

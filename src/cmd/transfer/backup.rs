@@ -7,7 +7,7 @@ use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::Dialect;
-use crate::system::lower_thread_priority;
+use crate::system::{lower_thread_priority, service_manager};
 use crate::transfer::backup::{Archive, Backup, Format};
 use crate::transfer::libraries::owner_for;
 use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
@@ -91,6 +91,7 @@ impl Args {
     }
 
     fn follow(&self, repository: &Path) -> Result<()> {
+        service_manager::report_started_soon();
         let client = self.client.connect_patiently()?;
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);

@@ -10,4 +10,5 @@ mod interrupt;
 mod operations;
 mod quick_start;
 mod readme;
+mod service;
 mod usage;
