@@ -22,7 +22,7 @@ CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
 
-.PHONY: help setup demo test check deny fix build build-checked install uninstall dist \
+.PHONY: help setup demo test check deny fix build build-checked install uninstall deb dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \
     test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
     test-load-balancer test-cluster-port \
@@ -39,6 +39,7 @@ help:
 	@echo '  make build              Build the release binary, target/release/catstore'
 	@echo '  make install            Install under PREFIX=$(PREFIX)'
 	@echo '  make uninstall          Remove the installed files and keep the data'
+	@echo '  make deb                Build a Debian package for machines like this one in target/deb'
 	@echo '  make dist               Build the archives, packages, images and chart of a release in target/dist'
 	@echo
 	@echo 'Long suites:'
@@ -140,6 +141,11 @@ install: build
 	@packaging/install "$(RELEASE_BIN)" '$(DESTDIR)$(PREFIX)'
 	@echo 'installed $(DESTDIR)$(PREFIX)/bin/catstore'
 	@case ":$$PATH:" in *:'$(PREFIX)/bin':*) ;; *) echo 'note: $(PREFIX)/bin is not on your PATH' ;; esac
+
+deb: build
+	@mkdir -p target/deb
+	@HOST_BINARY="$(RELEASE_BIN)" LIBRARIES="libc6 (>= $$(getconf GNU_LIBC_VERSION | cut -d ' ' -f 2)), libstdc++6" \
+	    packaging/build-deb "$(RELEASE_BIN)" "$$(dpkg --print-architecture)" /dev/null '$(CURDIR)/target/deb'
 
 uninstall:
 	@rm -f '$(DESTDIR)$(PREFIX)/bin/catstore'
