@@ -42,13 +42,14 @@ fn forward_port(listener: TcpListener, inside: SocketAddr) {
 
 #[test]
 fn cli_works_through_a_mapped_port() {
+    if let Err(error) = std::thread::spawn(enter_network_namespace).join().unwrap() {
+        return catstore_harness::skip(&format!("cannot create a network namespace: {error}"));
+    }
     let mapped = ["master", "worker"].map(|_| TcpListener::bind("127.0.0.1:0").expect("bind a port"));
     let ports = [0, 1].map(|index: usize| mapped[index].local_addr().expect("local address").port());
     let (sender, started) = channel();
     std::thread::spawn(move || {
-        if let Err(error) = enter_network_namespace() {
-            return catstore_harness::skip(&format!("cannot create a network namespace: {error}"));
-        }
+        enter_network_namespace().unwrap();
         let env = TestEnv::new();
         // Nothing listens on this address outside the namespace.
         let host = "127.9.9.9";
@@ -63,9 +64,7 @@ fn cli_works_through_a_mapped_port() {
         std::thread::spawn(move || forward_port(second, inside[1]));
         forward_port(first, inside[0]);
     });
-    let Ok((env, _master, _workers)) = started.recv() as Result<(TestEnv, Node, Vec<Node>), _> else {
-        return;
-    };
+    let (env, _master, _workers): (TestEnv, Node, Vec<Node>) = started.recv().expect("the nodes start");
 
     for port in ports {
         let run = |args: &[&str]| -> CmdOutput {
