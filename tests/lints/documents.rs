@@ -1,4 +1,4 @@
-//! Checks that the links, make targets and metrics in the Markdown documents exist.
+//! Checks that the links, make targets and metrics in the Markdown documents exist, and that two pages stay short.
 //!
 //! The commands in the README are tested in `tests/processes/cli/readme.rs`.
 
@@ -62,6 +62,14 @@ fn relative_links_resolve() {
         }
     }
     assert!(broken.is_empty(), "broken links: {broken:#?}");
+}
+
+#[test]
+fn first_pages_are_short() {
+    for (page, limit) in [("README.md", 800), ("docs/production.md", 1200)] {
+        let words = read(page).split_whitespace().count();
+        assert!(words < limit, "{page} has {words} words, and must stay under {limit}");
+    }
 }
 
 #[test]
