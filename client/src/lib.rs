@@ -183,6 +183,7 @@ pub struct ClientBuilder {
     nodes: String,
     ca_file: Option<PathBuf>,
     cross_check: Duration,
+    startup_wait: Duration,
     client: Client,
 }
 
@@ -231,6 +232,12 @@ impl ClientBuilder {
         self
     }
 
+    /// Shortens the time for which [`connect`](Self::connect) retries while the nodes reply that they cannot serve yet.
+    pub fn startup_wait(mut self, limit: Duration) -> ClientBuilder {
+        self.startup_wait = limit;
+        self
+    }
+
     /// Fetches the cluster topology and returns the client. Waits at most a third of the
     /// [timeout](Self::timeout).
     ///
@@ -241,7 +248,7 @@ impl ClientBuilder {
     /// - [`ErrorCode::Unauthorized`] if the node rejects the token.
     /// - [`ErrorCode::Conflict`] if the addresses belong to more than one cluster.
     pub fn connect(self) -> Result<Client> {
-        let ClientBuilder { mut nodes, ca_file, cross_check, mut client } = self;
+        let ClientBuilder { mut nodes, ca_file, cross_check, startup_wait, mut client } = self;
         if let Some(file) = ca_file {
             client.agent = http::build_agent(Some(&CaBundle::open(&file)?));
             nodes = nodes.replace("https://", "");
@@ -256,7 +263,7 @@ impl ClientBuilder {
             ));
         }
         let deadline = Instant::now() + client.timeout / 3;
-        let backoff = Backoff::up_to(STARTUP_POLL_INTERVAL).until(deadline);
+        let backoff = Backoff::up_to(STARTUP_POLL_INTERVAL).within(startup_wait.min(client.timeout / 3));
         // The last attempt also needs time for a reply, or a starting node would be reported as absent.
         let discover =
             || client.discover_routes(deadline.max(Instant::now() + STARTUP_POLL_INTERVAL), cross_check);
@@ -315,6 +322,12 @@ impl Client {
             sessions: Arc::default(),
             database_prefix: Vec::new(),
         };
-        ClientBuilder { nodes: nodes.to_owned(), ca_file: None, cross_check: DEFAULT_CROSS_CHECK, client }
+        ClientBuilder {
+            nodes: nodes.to_owned(),
+            ca_file: None,
+            cross_check: DEFAULT_CROSS_CHECK,
+            startup_wait: MAX_TIMEOUT,
+            client,
+        }
     }
 }

@@ -222,7 +222,13 @@ impl Client {
     fn fetch_view(&self, address: &str, timeout: Duration) -> Result<ClusterView, AttemptError> {
         let sent = self.send(address, &NodeRequest::idempotent(Method::GET, "/cluster"), timeout);
         self.record_attempt(address, sent.as_ref().is_err_and(|failure| failure.no_response));
-        let view: ClusterView = sent?.json()?;
+        let view: ClusterView = match sent {
+            // Each node has a reason of its own.
+            Err(failure) if failure.error.code() == ErrorCode::Starting => {
+                return Err(failure.error.context(&format!("{address} is not serving yet")).into());
+            }
+            sent => sent?.json()?,
+        };
         if view.cluster.is_empty() {
             return Err(Error::new(
                 ErrorCode::Starting,

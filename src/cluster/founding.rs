@@ -11,6 +11,7 @@
 //! A peer that does not answer never counts as empty. Neither does one that a member of a cluster has contacted
 //! recently, which covers the members that are not in the list. See `docs/decisions/bootstrap.md`.
 
+use super::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode};
 use serde::{Deserialize, Serialize};
 
@@ -62,7 +63,7 @@ pub enum Decision {
     /// Create the cluster with this ID.
     Create(String),
     /// Ask again, for this reason.
-    Wait(String),
+    Wait(Wait),
     /// The command line is wrong, for this reason.
     Refuse(String),
 }
@@ -70,13 +71,13 @@ pub enum Decision {
 /// Decides for the server at `own_address`. `answers` has an entry for each of the sorted `peers`, including the server
 /// itself if it is one of them. Any further entries can only lead to a cluster.
 pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decision {
+    const NEED: &str = "a new cluster needs every peer";
     if let Some(decision) = find_cluster(answers) {
         return decision;
     }
     if !peers.iter().any(|peer| peer == own_address) {
-        let silent = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
-        let reason = "none of the peers belongs to a cluster yet, and a server that is not one of them cannot create one";
-        return Decision::Wait(silent.fold(reason.to_owned(), |reason, error| format!("{reason}; {error}")));
+        let need = "this node is not one of its peers, so one of those must already belong to a cluster";
+        return Decision::Wait(Wait::for_peers(need, &errors_in(answers)));
     }
     let listed = || answers.iter().filter(|(address, _)| peers.contains(address));
     if peers.len() > 1
@@ -96,37 +97,44 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
     let mut promises = Vec::new();
     let mut copies = Vec::new();
     for (address, answer) in listed() {
-        let reason = match answer.as_ref().map(|announcement| &announcement.state) {
+        let wait = match answer.as_ref().map(|announcement| &announcement.state) {
             Ok(DirectoryState::Empty { uuid, promise, is_quiet: true, copy_of }) => {
                 copies.push((address, copy_of.as_ref()));
                 id.update(uuid.as_bytes());
                 promises.push((address, promise));
                 continue;
             }
-            Ok(DirectoryState::Empty { .. }) => {
-                format!("{address} is listening for members of an existing cluster")
-            }
+            Ok(DirectoryState::Empty { .. }) => Wait::new(
+                Cause::Startup,
+                format!("{NEED}, and {address} is listening for members of an existing cluster"),
+            ),
             Ok(DirectoryState::Joining) => continue,
             Ok(DirectoryState::Unknown | DirectoryState::Member { .. }) => {
-                format!("{address} is starting, or has a --cluster-id")
+                Wait::new(Cause::Peers, format!("{NEED}, and {address} is starting, or has a --cluster-id"))
+                    .remedy(format!("if this lasts, ask it why: catstore status --master {address}"))
             }
-            Err(error) => error.to_string(),
+            Err(error) => Wait::for_peers(NEED, &[error]),
         };
-        return Decision::Wait(format!("a new cluster needs every peer, and {reason}"));
+        // The peers that do not answer are the likely reason why the others are not ready.
+        let errors = errors_in(listed());
+        return Decision::Wait(if errors.is_empty() { wait } else { Wait::for_peers(NEED, &errors) });
     }
     let Some(&(creator, newest)) = copies.iter().rev().max_by_key(|(_, copy_of)| *copy_of) else {
-        return Decision::Wait("no peer may create a cluster".to_owned());
+        return Decision::Wait(Wait::new(Cause::Options, "no peer may create a cluster"));
     };
     if let Some((original, version)) = newest {
         if let Some((address, _)) =
             copies.iter().find(|(_, copy_of)| copy_of.is_none_or(|(cluster, _)| cluster != original))
         {
-            return Decision::Wait(format!(
-                "{creator} has --from-cluster {original}, and {address} needs the same option"
-            ));
+            let detail =
+                format!("{creator} has --from-cluster {original}, and {address} needs the same option");
+            return Decision::Wait(Wait::new(Cause::Options, detail));
         }
         if *version == (0, 0) {
-            return Decision::Wait(format!("none of the peers has a data directory of cluster {original}"));
+            let detail = format!("none of the peers has a data directory of cluster {original}");
+            return Decision::Wait(
+                Wait::new(Cause::Options, detail).remedy("correct --from-cluster or --data"),
+            );
         }
     }
     let id = id.finalize().to_hex()[..32].to_owned();
@@ -135,9 +143,12 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
         return Decision::Promise(id);
     }
     match pending.first() {
-        Some((address, _)) => Decision::Wait(format!("{address} has not reached all of its peers yet")),
+        Some((address, _)) => Decision::Wait(
+            Wait::new(Cause::Peers, format!("{address} has not reached all of its peers yet"))
+                .remedy(format!("if this lasts, ask it why: catstore status --master {address}")),
+        ),
         None if creator == own_address => Decision::Create(id),
-        None => Decision::Wait(format!("{creator} is creating the cluster")),
+        None => Decision::Wait(Wait::new(Cause::Startup, format!("{creator} is creating the cluster"))),
     }
 }
 
@@ -161,11 +172,40 @@ pub fn members(answers: &[Answer]) -> impl Iterator<Item = (&String, &String, &V
     })
 }
 
+/// Returns the failures among `answers`.
+pub fn errors_in<'a>(answers: impl IntoIterator<Item = &'a Answer>) -> Vec<&'a Error> {
+    answers.into_iter().filter_map(|(_, answer)| answer.as_ref().err()).collect()
+}
+
+/// Describes the wait of a node whose `--cluster-id` is `pinned`, if none of `answers` is from a member of that cluster.
+pub fn wait_for_pinned(pinned: &str, answers: &[Answer]) -> Wait {
+    if let Some((address, cluster, _)) = members(answers).next() {
+        let detail =
+            format!("this node's cluster ID is {pinned}, but {address} belongs to cluster {cluster}");
+        return Wait::new(Cause::ClusterId, detail).remedy(format!(
+            "to join that one, set --cluster-id (CATSTORE_CLUSTER_ID) to {cluster}, and restart this node"
+        ));
+    }
+    let need = format!("this node has no data, and is waiting for a member of cluster {pinned}");
+    let wait = Wait::for_peers(&need, &errors_in(answers));
+    if wait.cause == Cause::Credentials {
+        return wait;
+    }
+    Wait::new(Cause::ClusterId, wait.detail).remedy(
+        "start the members with their data, or correct --cluster-id (CATSTORE_CLUSTER_ID); if all data is lost, \
+         add --await-restore (CATSTORE_AWAIT_RESTORE=true) and restore a backup",
+    )
+}
+
 fn find_cluster(answers: &[Answer]) -> Option<Decision> {
     let (first, cluster, _) = members(answers).next()?;
     if let Some((other, ..)) = members(answers).find(|(_, other, _)| *other != cluster) {
-        return Some(Decision::Wait(format!(
-            "{first} and {other} belong to different clusters; stop the wrong one"
+        let detail = format!(
+            "{first} and {other} belong to different clusters, as servers do that were first started without --peers"
+        );
+        return Some(Decision::Wait(Wait::new(Cause::SeveralClusters, detail).remedy(
+            "keep the one that has your data; stop the other, move its data directory away, and start it with \
+             --peers (CATSTORE_PEERS)",
         )));
     }
     let known = members(answers).flat_map(|(address, _, masters)| masters.iter().chain([address]));
@@ -186,5 +226,9 @@ fn compare_lists<'a>(peers: &[String], answers: impl Iterator<Item = &'a Answer>
         "the lists of peers differ: this node has {}, but {address} has {theirs}; give every node the same list",
         peers.join(",")
     );
-    Some(if same.len() > different.len() { Decision::Wait(reason) } else { Decision::Refuse(reason) })
+    Some(if same.len() > different.len() {
+        Decision::Wait(Wait::new(Cause::Options, reason))
+    } else {
+        Decision::Refuse(reason)
+    })
 }

@@ -30,3 +30,4 @@ pub mod provisioning;
 pub mod reports;
 pub mod shards;
 pub mod topology;
+pub mod waiting;

@@ -187,6 +187,15 @@ impl ClientArgs {
     pub fn connect_patiently(&self) -> Result<Client> {
         builder(&self.master, &self.token)?.cross_check(PATIENT_CROSS_CHECK).connect()
     }
+
+    /// Like [`ClientArgs::connect_patiently`], but soon gives up on a node that cannot serve yet, and returns its reason.
+    pub fn connect_promptly(&self) -> Result<Client> {
+        const STARTUP_WAIT: Duration = Duration::from_secs(2);
+        builder(&self.master, &self.token)?
+            .cross_check(PATIENT_CROSS_CHECK)
+            .startup_wait(STARTUP_WAIT)
+            .connect()
+    }
 }
 
 /// Connects to the cluster at `addresses`, as filtered by [`masters_or_default`].

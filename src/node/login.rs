@@ -4,7 +4,7 @@ use super::Node;
 use super::config::tokens::is_database_token;
 use super::shared::database_tokens::TokenInUse;
 use crate::access::Caller;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{ErrorCode, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -39,8 +39,7 @@ impl Node {
         let login = |name, _in_use| Login { token: token.to_vec(), name: Some(name), _in_use };
         if is_database_token(token) {
             if self.view().cluster.is_empty() {
-                let detail = "this node is starting, and does not know the tokens of the databases yet";
-                return Err(Error::new(ErrorCode::Starting, detail).hint("retry in a moment"));
+                return Err(self.public_starting_error(ErrorCode::Starting));
             }
             let found = self.shared.database_tokens.log_in(token);
             return Ok(found.map(|(caller, name, in_use)| (caller, login(name, Some(in_use)))));

@@ -55,13 +55,14 @@ pub use monitoring::metrics::Metrics;
 pub use monitoring::reports::TokenUses;
 pub use peers::endpoints::{AdminRequest, AdminResponse, DatabaseRequest, DirectoryInfo, ReportKind};
 pub use service::FIRST_TOKEN_NAME;
-pub use shared::{Exit, SOFTWARE_VERSION, spawn_thread, starting_error};
+pub use shared::{Exit, SOFTWARE_VERSION, spawn_thread};
 pub use storage::{bootstrap, topology};
 pub use worker::NodeStats;
 
 use crate::activity::Activity;
 use crate::api::{ClusterView, MasterStatus};
 use crate::clock::Instant;
+use crate::cluster::waiting::Cause;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace};
 use crate::push::{PubSub, Push};
@@ -210,15 +211,27 @@ impl Node {
     /// Returns [`ErrorCode::Starting`].
     pub fn check_routes(&self) -> Result<()> {
         if let Some(master) = self.roles.sole_master() {
-            master.check_started()?;
+            master.check_started().map_err(|error| self.shared.explain(error))?;
         }
-        if self.view().cluster.is_empty() { Err(router::no_routes()) } else { Ok(()) }
+        if self.view().cluster.is_empty() { Err(self.shared.explain(router::no_routes())) } else { Ok(()) }
+    }
+
+    /// Returns the error for an authenticated client of a node that has not joined its cluster yet.
+    pub fn starting_error(&self) -> Error {
+        self.shared.explain(shared::starting_error())
+    }
+
+    /// Like [`Node::starting_error`], for a client that may not learn names or IDs.
+    pub fn public_starting_error(&self, code: ErrorCode) -> Error {
+        self.shared.wait().map_or(Cause::Startup, |wait| wait.cause).public_error(code)
     }
 
     /// Fails while applications are kept out, because the cluster [awaits a restore](ClusterView::awaits_restore).
     #[inline]
     pub fn check_restored(&self) -> Result<()> {
         if self.shared.routes.awaits_restore() {
+            // No restore can begin until the cluster exists.
+            self.check_routes()?;
             return Err(Error::new(ErrorCode::Starting, "the cluster was created with --await-restore")
                 .hint("retry when `catstore restore` has completed"));
         }
@@ -260,7 +273,9 @@ impl Node {
     ///
     /// Fails if a worker's store is starting, is closed, or has failed.
     pub fn check_open(&self) -> Result<()> {
-        self.as_worker().map_or(Ok(()), |worker| worker.store.replica().map(drop))
+        self.as_worker()
+            .map_or(Ok(()), |worker| worker.store.replica().map(drop))
+            .map_err(|error| self.shared.explain(error))
     }
 
     /// Checks that a request to this node can succeed now. Does no I/O.

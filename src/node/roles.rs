@@ -93,7 +93,8 @@ impl router::Host for Roles {
 
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>> {
         let worker = self.worker.as_ref()?;
-        Some(self.shared.routes.check_formed().and_then(|()| worker.store.replica()))
+        let replica = self.shared.routes.check_formed().and_then(|()| worker.store.replica());
+        Some(replica.map_err(|error| self.shared.explain(error)))
     }
 
     fn identity(&self) -> Option<WorkerIdentity> {
@@ -118,9 +119,9 @@ impl router::Host for Roles {
 
     fn no_workers(&self) -> Error {
         // A cluster with a registered worker always has slots.
-        let Some(master) = self.sole_master() else { return router::no_routes() };
+        let Some(master) = self.sole_master() else { return self.shared.explain(router::no_routes()) };
         if let Err(error) = master.confirm_no_workers() {
-            return error;
+            return self.shared.explain(error);
         }
         Error::new(ErrorCode::NoWorkers, "the cluster has no workers with slots yet")
             .hint(format!("start one: catstore worker 3001 --master {}", self.address()))

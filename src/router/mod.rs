@@ -308,7 +308,7 @@ impl Router {
 
     /// Fails with `Starting` if this node does not know the other nodes yet.
     pub fn check_routes(&self) -> Result<()> {
-        if self.host.view().cluster.is_empty() { Err(no_routes()) } else { Ok(()) }
+        if self.host.view().cluster.is_empty() { Err(self.host.no_workers()) } else { Ok(()) }
     }
 
     /// Returns the time since the router was created.

@@ -61,7 +61,7 @@ impl Args {
         if self.wait {
             wait_until_healthy(&self.client)?;
         }
-        let client = self.client.connect_patiently()?;
+        let client = self.client.connect_promptly()?;
         if !self.watch {
             let mut status = fetch(&client)?;
             let mut backoff = Backoff::up_to(WARM_UP_POLL_INTERVAL).within(WARM_UP_TIMEOUT);
@@ -259,7 +259,7 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
         let has_servers = view.groups.iter().flat_map(|group| &group.members).any(|member| member.server);
         let advise = |error: Error| {
             match error.code() {
-            ErrorCode::Starting if has_servers => error.hint(
+            ErrorCode::Starting if has_servers && addresses.len() > 1 => error.hint(
                 "if this lasts, see the logs of the servers; if a majority of them has lost its data or was rolled back, \
                  run `catstore promote NAME` with the name of the most recent one",
             ),

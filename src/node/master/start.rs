@@ -8,6 +8,7 @@ use crate::cluster::founding::{Answer, members};
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::{RecoveredTopology, Topology};
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shared::founding::{ANSWER_TIMEOUT, Found, Wanted, search};
 use crate::node::shared::registration::{Waiter, is_rejection, register, register_new, register_request};
@@ -111,7 +112,7 @@ pub fn join_patiently(master: &Master, dir: &mut DataDir, cluster: &str) -> Resu
     while let Found::Cluster { masters, answers, .. } =
         search(shared, shared.address(), &[], &wanted, &mut waiter)?
     {
-        let reason = match register(shared, NodeKind::Master, &[], &masters, &request, ANSWER_TIMEOUT) {
+        let wait = match register(shared, NodeKind::Master, &[], &masters, &request, ANSWER_TIMEOUT) {
             Ok(reply) => {
                 dir.confirm_start()?;
                 return join_master(dir, &reply, shared.options.master_cache());
@@ -120,25 +121,29 @@ pub fn join_patiently(master: &Master, dir: &mut DataDir, cluster: &str) -> Resu
                 if is_rejection(&error)
                     || matches!(error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) =>
             {
-                error.to_string()
+                Wait::new(Cause::Admission, format!("this server is waiting to join its cluster: {error}"))
             }
             Err(error) => describe_missing_quorum(cluster, &answers, shared.address(), &error),
         };
-        waiter.wait(&reason)?;
+        waiter.wait(wait)?;
     }
     Err(Error::new(ErrorCode::Internal, "a server that wants to join was told to create a cluster"))
 }
 
-fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str, error: &Error) -> String {
+fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str, error: &Error) -> Wait {
     let mut others =
         members(answers).filter(|(.., masters)| !masters.is_empty()).map(|(address, ..)| address.as_str());
     let survivor = others.find(|address| *address != own_address).unwrap_or(own_address);
-    format!(
-        "cannot join cluster {cluster} without a majority of its masters ({}); start the other servers, or, if a \
-         majority has lost its data, run `catstore promote {survivor} --accept-data-loss`. If the \
-         cluster was only just being created, start all servers with empty directories",
-        error.detail()
-    )
+    let mut detail =
+        format!("this server is waiting to rejoin cluster {cluster}, which needs a majority of its masters");
+    if error.code() == ErrorCode::Unreachable {
+        detail += &format!(" ({})", error.detail());
+    }
+    Wait::new(Cause::Admission, detail).remedy(format!(
+        "start the other servers, or, if a majority has lost its data, run \
+         `catstore promote {survivor} --accept-data-loss --master {survivor}`; if the cluster was only just being \
+         created, start all servers with empty directories"
+    ))
 }
 
 /// Initializes `dir` as the first master of a recovered topology.

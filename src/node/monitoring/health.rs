@@ -42,8 +42,8 @@ pub fn check(node: &Node) -> Result<()> {
     node.shared.routes.check_formed()?;
     node.check_open()?;
     if node.shared.is_server() && !node.has_started.load(Ordering::Relaxed) {
-        return Err(Error::new(ErrorCode::Starting, "this server is starting")
-            .hint("its log says what it is waiting for"));
+        let error = Error::new(ErrorCode::Starting, "this server is starting").hint("retry in a moment");
+        return Err(node.shared.explain(error));
     }
     node.store().check_health()?;
     if !node.is_worker() {

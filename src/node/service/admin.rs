@@ -300,7 +300,7 @@ fn describe_cluster(node: &Node) -> Result<ClusterDocument> {
     };
     // The worker of a server may be waiting for a command that its master has to serve.
     let master = node.roles.master().ok_or(error)?;
-    master.check_started()?;
+    master.check_started().map_err(|error| node.shared.explain(error))?;
     Ok(ClusterDocument { view: master.view(), info: master.store.info().cloned() })
 }
 
@@ -319,7 +319,7 @@ async fn worker_status(
     index: Option<u32>,
 ) -> Result<AdminResponse> {
     let worker = expect_worker(node, index)?;
-    worker.assignment().ok_or_else(starting_error)?;
+    worker.assignment().ok_or_else(|| node.starting_error())?;
     let is_admin = administrator.is_some();
     if let Some(who) = administrator {
         let worker = Arc::clone(worker);
@@ -354,7 +354,7 @@ fn hide_examples(examples: &mut Vec<String>) {
 
 async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Result<MasterStatus> {
     let master = node.master()?;
-    master.check_started()?;
+    master.check_started().map_err(|error| node.shared.explain(error))?;
     if let Some(who) = administrator {
         let master = Arc::clone(&master);
         reopen(master.store.clone(), who, move || {
@@ -487,7 +487,7 @@ pub fn recovery_report(node: &Node) -> Result<RecoveryReport> {
 fn expect_worker(node: &Node, index: Option<u32>) -> Result<&Arc<Worker>> {
     let (actual, index) = match (node.as_worker(), index) {
         (Some(worker), None) => return Ok(worker),
-        (Some(worker), Some(index)) => match worker.index().ok_or_else(starting_error)? {
+        (Some(worker), Some(index)) => match worker.index().ok_or_else(|| node.starting_error())? {
             actual if actual == index => return Ok(worker),
             actual => (format!("worker {actual}"), index),
         },

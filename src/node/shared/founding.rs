@@ -8,8 +8,10 @@ use super::Shared;
 use super::registration::{Waiter, union};
 use crate::clock::Instant;
 use crate::cluster::founding::{
-    Announcement, Answer, Decision, DirectoryState, decide, pin_accepts, successor_id,
+    Announcement, Answer, Decision, DirectoryState, decide, errors_in, members, pin_accepts, successor_id,
+    wait_for_pinned,
 };
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address::{host_of, is_loopback};
 use crate::parallel::parallel_map;
@@ -203,7 +205,8 @@ pub fn search(
         addresses = union(&addresses, &shared.view().masters);
         addresses = union(&addresses, &founding.some_contacts());
         addresses = union(&addresses, &[own_address.to_owned()]);
-        let mut answers = ask(shared, &addresses);
+        let received = ask(shared, &addresses);
+        let mut answers = received.clone();
         for (address, answer) in &mut answers {
             *answer = answer.clone().and_then(|announcement| {
                 wanted.check(address, announcement, shared.options.mode().peers_option())
@@ -213,16 +216,21 @@ pub fn search(
         if !matches!(decision, Decision::Refuse(_)) {
             refused_at = None;
         }
-        let mut reason = match (decision, wanted) {
+        let mut wait = match (decision, wanted) {
             (Decision::Join { cluster, masters }, _) => {
                 return Ok(Found::Cluster { cluster, masters, answers });
             }
-            (_, Wanted::Cluster(id)) => {
-                let errors = answers.iter().filter_map(|(_, answer)| answer.as_ref().err());
-                let reason = format!(
-                    "no member of cluster {id} answers, and this node will not create another cluster; start the members with their data, or correct --cluster-id; if all data is lost, add --await-restore and restore a backup"
-                );
-                errors.fold(reason, |reason, error| format!("{reason}; {error}"))
+            (_, Wanted::Cluster(id)) if shared.options.cluster_id.as_ref() == Some(id) => {
+                wait_for_pinned(id, &received)
+            }
+            (_, Wanted::Cluster(id)) => Wait::for_peers(
+                &format!("this node is waiting for a member of cluster {id}"),
+                &errors_in(&answers),
+            ),
+            (Decision::Wait(_), Wanted::SuccessorOf(id))
+                if members(&received).count() > members(&answers).count() =>
+            {
+                wait_for_pinned(id, &received)
             }
             (Decision::Create(cluster), Wanted::SuccessorOf(lost)) => {
                 let cluster = successor_id(lost, &cluster);
@@ -244,15 +252,16 @@ pub fn search(
             {
                 return Err(Error::new(ErrorCode::Usage, reason));
             }
-            (Decision::Wait(reason) | Decision::Refuse(reason), _) => reason,
+            (Decision::Refuse(reason), _) => Wait::new(Cause::Options, reason),
+            (Decision::Wait(wait), _) => wait,
         };
         if let Wanted::CopyOf(_) = wanted
             && let Some(contact) = founding.some_contacts().first()
         {
-            reason += &format!(
-                "; {contact} keeps contacting this node: stop it, or restart it with --from-cluster"
-            );
+            wait = Wait::new(Cause::Options, wait.detail).remedy(format!(
+                "{contact} keeps contacting this node: stop it, or restart it with --from-cluster"
+            ));
         }
-        waiter.wait(&reason)?;
+        waiter.wait(wait)?;
     }
 }

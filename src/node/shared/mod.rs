@@ -11,6 +11,7 @@ use super::config::{Mode, NodeOptions, address};
 use super::peers::Peers;
 use crate::api::ClusterView;
 use crate::cluster::topology::Topology;
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::Probation;
 use crate::system::random_u64;
@@ -18,10 +19,10 @@ use database_tokens::DatabaseTokens;
 use founding::Founding;
 use parking_lot::Mutex;
 use routes::Routes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
-use std::thread::{Builder, JoinHandle};
+use std::thread::{Builder, JoinHandle, ThreadId};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -64,6 +65,8 @@ pub struct Shared {
     pub stopping: watch::Sender<bool>,
     /// The requests per second of this node's clients, by database.
     pub request_rates: Mutex<BTreeMap<u8, u64>>,
+    /// What each [`Waiter`](registration::Waiter) is waiting for. The two roles of a server start on separate threads.
+    waits: Mutex<HashMap<ThreadId, Wait>>,
     address: OnceLock<String>,
     events: Sender<Event>,
     pending_events: Mutex<Receiver<Event>>,
@@ -80,6 +83,7 @@ impl Shared {
             founding: Founding::new(&options.host, &options.founders()),
             stopping: watch::Sender::new(false),
             request_rates: Mutex::default(),
+            waits: Mutex::default(),
             address: OnceLock::new(),
             events,
             pending_events: Mutex::new(pending_events),
@@ -95,6 +99,22 @@ impl Shared {
 
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
+    }
+
+    /// Returns what the node is waiting for, if anything.
+    pub fn wait(&self) -> Option<Wait> {
+        self.waits.lock().values().max_by_key(|wait| wait.cause).cloned()
+    }
+
+    /// Replaces an error which says only that the node is starting by one that says what it is waiting for.
+    ///
+    /// Replies to registrations must not pass through here: a wait quotes them, and would come to quote itself.
+    #[cold]
+    pub fn explain(&self, error: Error) -> Error {
+        if error.code() != ErrorCode::Starting {
+            return error;
+        }
+        self.wait().map_or(error, |wait| wait.error())
     }
 
     /// Returns the advertised address, which is the name of the node, or an empty string before it is known.
@@ -129,6 +149,14 @@ impl Shared {
         } else {
             Probation::default()
         }
+    }
+
+    /// Describes the wait of a replica during its [probation](Shared::probation).
+    pub fn probation_wait(&self) -> Wait {
+        if self.options.peers.is_empty() {
+            return Wait::new(Cause::Startup, "this node is listening for other members of its cluster");
+        }
+        Wait::for_peers("the other members have not answered yet", &[])
     }
 
     /// Returns the URL of the node at `address`.

@@ -4,6 +4,7 @@ use super::Shared;
 use crate::api::{Location, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
+use crate::cluster::waiting::{Cause, Wait, is_refusal};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address;
 use crate::node::peers::endpoints::Identification;
@@ -26,7 +27,7 @@ const MAX_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a starting node waits for a reply from its previous address.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Paces the attempts of a starting node, and logs what it is waiting for.
+/// Paces the attempts of a starting node, and tells the log and the clients what it is waiting for.
 pub struct Waiter<'a> {
     shared: &'a Shared,
     is_canceled: Option<&'a AtomicBool>,
@@ -40,26 +41,40 @@ impl<'a> Waiter<'a> {
     }
 
     /// Makes the waiter stop when `flag` is set, as it does when the node stops.
-    pub fn canceled_by(self, flag: &'a AtomicBool) -> Waiter<'a> {
-        Waiter { is_canceled: Some(flag), ..self }
+    pub fn canceled_by(mut self, flag: &'a AtomicBool) -> Waiter<'a> {
+        self.is_canceled = Some(flag);
+        self
     }
 
     pub fn elapsed(&self) -> Duration {
         self.since.elapsed()
     }
 
+    /// Makes `wait` the reason that clients are given, until there is another or the waiter is dropped.
+    pub fn announce(&self, wait: Wait) {
+        self.shared.waits.lock().insert(std::thread::current().id(), wait);
+    }
+
     /// Sleeps until the next attempt. Fails with `Closed` if the node is stopping.
-    pub fn wait(&mut self, reason: &str) -> Result<()> {
+    pub fn wait(&mut self, wait: Wait) -> Result<()> {
         if self.shared.is_stopping() || self.is_canceled.is_some_and(|flag| flag.load(Ordering::Relaxed)) {
             return Err(Error::new(ErrorCode::Closed, "this node is stopping"));
         }
+        let reason = wait.error().to_string();
+        self.announce(wait);
         if self.logged.0.elapsed() > if self.logged.1 == reason { MAX_LOG_INTERVAL } else { MIN_LOG_INTERVAL }
         {
             log::warn!("waiting: {reason}");
-            self.logged = (Instant::now(), reason.to_owned());
+            self.logged = (Instant::now(), reason);
         }
         std::thread::sleep(RETRY_DELAYS[usize::from(self.elapsed() > MIN_LOG_INTERVAL)]);
         Ok(())
+    }
+}
+
+impl Drop for Waiter<'_> {
+    fn drop(&mut self) {
+        self.shared.waits.lock().remove(&std::thread::current().id());
     }
 }
 
@@ -127,7 +142,12 @@ pub fn register_new(
                 format!("cannot register with a master within {seconds} s; tried {masters} ({last_error})");
             return Err(Error::new(ErrorCode::Unreachable, detail).hint(hint));
         }
-        waiter.wait(&format!("cannot register with a master: {last_error}"))?;
+        let wait = if is_refusal(&last_error) || last_error.code() == ErrorCode::Unreachable {
+            Wait::for_peers("this node must register with a master", &[&last_error])
+        } else {
+            Wait::new(Cause::Admission, format!("this node is waiting to join its cluster: {last_error}"))
+        };
+        waiter.wait(wait)?;
     }
 }
 

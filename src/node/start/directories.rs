@@ -55,7 +55,8 @@ impl Directories {
             && !pin_accepts(pinned, &cluster)
         {
             let detail = format!("{data} belongs to cluster {cluster}, not to {pinned}");
-            return Err(Error::new(ErrorCode::Conflict, detail).hint("correct --cluster-id or --data"));
+            return Err(Error::new(ErrorCode::Conflict, detail)
+                .hint("correct --cluster-id (CATSTORE_CLUSTER_ID) or --data"));
         }
         Ok(Some(cluster))
     }

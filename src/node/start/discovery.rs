@@ -1,8 +1,9 @@
 //! How a node finds its own name, and then its cluster. All functions block.
 
 use crate::api::is_name_of;
-use crate::cluster::founding::{Answer, DirectoryState, members};
+use crate::cluster::founding::{Answer, DirectoryState, errors_in, members};
 use crate::cluster::topology::Topology;
+use crate::cluster::waiting::{Cause, Wait, is_refusal};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::address::{self, check_same_scope, host_of};
 use crate::node::config::{Mode, NodeOptions};
@@ -69,9 +70,14 @@ fn find_among_peers(shared: &Shared, port: u16, previous: Option<&str>) -> Resul
                         && (!has_members || waiter.elapsed() < NAME_TIMEOUT))
         };
         let Some((address, error)) = silent.find(|(address, _)| may_be_own(address)) else { break };
-        waiter.wait(&format!(
-            "cannot tell whether this server is {address} ({error}); pass --advertise to say what its name is"
-        ))?;
+        let mut wait =
+            Wait::for_peers(&format!("this server must find out whether it is {address}"), &[error]);
+        if wait.cause == Cause::Peers {
+            wait = wait.remedy(
+                "start that peer, or give this server its name with --advertise (CATSTORE_ADVERTISE)",
+            );
+        }
+        waiter.wait(wait)?;
     }
     let route =
         peers.iter().map(String::as_str).find(|peer| options.advertise.is_none() && address::resolves(peer));
@@ -179,7 +185,7 @@ fn search_as_master(shared: &Shared, wanted: &Wanted, original: Option<&Topology
         let found = search(shared, &own_address, founders, wanted, &mut waiter)?;
         match &found {
             Found::Cluster { answers, .. } if !may_rejoin(shared.address(), is_invited, answers)? => {
-                waiter.wait("the members are starting")?
+                waiter.wait(Wait::new(Cause::Startup, "the members are starting"))?
             }
             Found::Cluster { .. } | Found::Nothing(_) => return Ok(found),
         }
@@ -231,9 +237,30 @@ fn check_replaceable(shared: &Shared, name: &str, known: &[String], masters: &[S
 
 /// Fails if the peers belong to another cluster than this node. Returns whether one of them has confirmed the cluster.
 /// `known` are the addresses of the members that the node remembers.
+///
+/// A server waits while most nodes reject it. Either it has no quorum, or they are another cluster that it cannot ask.
 pub fn check_peers_agree(shared: &Shared, own_cluster: &str, known: &[String]) -> Result<bool> {
+    let node_count = union(known, &shared.options.peers).len();
+    let mut waiter = Waiter::new(shared);
+    loop {
+        let answers = ask(shared, &shared.options.peers);
+        let mut refusals = errors_in(&answers);
+        refusals.retain(|error| is_refusal(error));
+        if !shared.is_server() || 2 * refusals.len() <= node_count {
+            return check_answers(shared, own_cluster, known, answers);
+        }
+        waiter.wait(Wait::for_peers("this server needs its peers", &refusals))?;
+    }
+}
+
+/// Judges one round of `answers` for [`check_peers_agree`].
+fn check_answers(
+    shared: &Shared,
+    own_cluster: &str,
+    known: &[String],
+    mut answers: Vec<Answer>,
+) -> Result<bool> {
     let options = &shared.options;
-    let mut answers = ask(shared, &options.peers);
     answers.retain(|answer| !is_own(shared, answer));
     if answers.is_empty() || members(&answers).any(|(_, cluster, _)| cluster == own_cluster) {
         return Ok(true);
@@ -249,6 +276,11 @@ pub fn check_peers_agree(shared: &Shared, own_cluster: &str, known: &[String]) -
     let mut hint = format!("correct {}, or join them with an empty --data", options.mode().peers_option());
     if has_copy_of(&answers, own_cluster) {
         hint = format!("that is a copy; to take part in it, add --from-cluster {own_cluster}");
+    } else if shared.is_server() && known.len() == 1 {
+        hint = format!(
+            "this server was first started without its peers, and has created a cluster of its own; to join theirs \
+             without its keys, move {data} away and start it again; to keep its keys, do that on the others instead"
+        );
     } else if options.master.is_none() {
         hint += &format!(
             "; if the master has lost its data, start this worker with its previous --master, and then a master at that \
@@ -264,7 +296,7 @@ pub fn keep_checking_peers(shared: &Shared, known: &[String]) {
     let Some(cluster) = shared.peers.cluster() else { return };
     while !shared.is_stopping() {
         std::thread::sleep(PEER_CHECK_INTERVAL);
-        match check_peers_agree(shared, cluster, known) {
+        match check_answers(shared, cluster, known, ask(shared, &shared.options.peers)) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => return shared.fail(error),

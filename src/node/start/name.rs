@@ -6,6 +6,7 @@
 use crate::api::is_name_of;
 use crate::cluster::founding::members;
 use crate::cluster::topology::Topology;
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::Mode;
 use crate::node::config::address::{host_of, is_loopback};
@@ -131,7 +132,7 @@ impl Record {
         let witnesses = union(&options.peers, &shared.founding.peers);
         let mut waiter = Waiter::new(shared);
         while !is_only_master && !members(&ask(shared, &witnesses)).any(|(_, other, _)| other == cluster) {
-            waiter.wait(&reason)?;
+            waiter.wait(Wait::new(Cause::Options, &reason))?;
         }
         check_not_a_copy(shared, dir.identity().role, &dir.identity().uuid, name)
     }

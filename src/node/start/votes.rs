@@ -2,6 +2,7 @@
 
 use crate::clock::Instant;
 use crate::cluster::membership::{DesiredMembership, desired_master_membership, desired_membership, raft_id};
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::Result;
 use crate::node::Node;
 use crate::node::shared::registration::Waiter;
@@ -22,7 +23,7 @@ pub fn await_votes(node: &Node) -> Result<()> {
         let stats = match node.replica() {
             Ok(replica) => replica.stats(),
             Err(error) => {
-                waiter.wait(&error.to_string())?;
+                waiter.wait(Wait::new(Cause::Admission, error.to_string()))?;
                 continue;
             }
         };
@@ -39,18 +40,18 @@ pub fn await_votes(node: &Node) -> Result<()> {
             master.check_started().is_ok()
                 && is_settled(master.index(), &desired, &replica.stats(), is_impatient)
         });
-        let reason = if view.forming {
-            "the new cluster serves requests once all of its servers have joined; see `catstore status`"
+        let wait = if view.forming {
+            Wait::for_peers("the new cluster serves requests once all of its servers have joined", &[])
         } else if stats.is_on_probation {
-            "the other members have not answered yet"
+            node.shared.probation_wait()
         } else if !is_settled(node.index(), &desired, &stats, is_impatient) {
-            "this server's worker does not vote yet"
+            Wait::new(Cause::Startup, "this server's worker does not vote yet")
         } else if !is_master_settled && master_seen_at.elapsed() < MASTER_TIMEOUT {
-            "this server's master does not vote yet"
+            Wait::new(Cause::Startup, "this server's master does not vote yet")
         } else {
             return Ok(());
         };
-        waiter.wait(reason)?;
+        waiter.wait(wait)?;
     }
 }
 

@@ -8,6 +8,7 @@ use super::{Assignment, Worker};
 use crate::api::Quarantine;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
+use crate::cluster::waiting::{Cause, Wait};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::shared::registration::{
     Waiter, check_not_a_copy, is_rejection, register, register_new, register_request,
@@ -187,12 +188,16 @@ fn publish_assignment(worker: &Worker, dir: &DataDir) -> Result<Assignment> {
 fn await_replica(worker: &Worker, index: u32) -> Result<()> {
     let mut waiter = Waiter::new(&worker.shared);
     while worker.store.stats().is_some_and(|stats| stats.is_on_probation && stats.voters == [index]) {
-        waiter.wait("the other members have not answered yet")?;
+        waiter.wait(worker.shared.probation_wait())?;
     }
     // Only a new clone, or one whose first snapshot was interrupted, has no Raft configuration.
     if worker.store.stats().is_none_or(|stats| !stats.voters.is_empty()) {
         return Ok(());
     }
+    let copying = Wait::new(Cause::Admission, "this node is waiting for a copy of the data of its group");
+    waiter.announce(
+        copying.remedy("use another node; `catstore status` shows the progress, or what prevents it"),
+    );
     match await_first_snapshot(worker) {
         // The replica's own failure is handled where it is found, and may lead to a quarantine.
         Err(error) if worker.shared.is_server() && error.code() != ErrorCode::Corrupt => Ok(()),

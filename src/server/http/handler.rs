@@ -15,7 +15,7 @@ use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::Cost;
 use crate::kv::STAGING_INFIX;
 use crate::limits::{GaugeGuard, pools};
-use crate::node::{Node, ReportKind, starting_error};
+use crate::node::{Node, ReportKind};
 use crate::router::metered;
 use crate::server::admission::OpenConnection;
 use crate::server::auth;
@@ -225,7 +225,7 @@ impl Handler {
 
     fn check_cluster(&self, expected: &HeaderValue) -> Result<()> {
         // A starting node may turn out to belong to another cluster.
-        let own = self.node.cluster_id().ok_or_else(starting_error)?;
+        let own = self.node.cluster_id().ok_or_else(|| self.node.starting_error())?;
         if *expected == *own {
             return Ok(());
         }

@@ -51,6 +51,35 @@ fn wipe(server: &mut Node) {
     std::fs::remove_dir_all(&server.data).unwrap();
 }
 
+/// Asserts that `server` tells its clients the `reason` for its wait, and only the `kind` without authentication.
+fn assert_explains(env: &TestEnv, server: &Node, reason: &str, kind: &str) {
+    wait_until(reason, || env.run_at(server, &["status"]).stderr.contains(reason).then_some(()));
+    for path in ["/cluster", "/health", "/master", "/kv/key", "/kv"] {
+        let text = server.get(path).assert_problem(503, "starting").text();
+        assert!(text.contains(reason), "{path}: {text}");
+    }
+    let mut redis = Redis::connect(server.port).unwrap();
+    for command in ["PING", "GET key", "DBSIZE", "PUBLISH a b"] {
+        redis.query(command).unwrap().assert_error("LOADING");
+        redis.query(command).unwrap().assert_error(reason);
+    }
+    let text = server.get("/readyz").assert_problem(503, "not_ready").text();
+    assert!(text.contains(kind) && !text.contains(reason), "{text}");
+}
+
+#[test]
+fn server_says_why_it_cannot_join_its_peers() {
+    let peers = Peers::new();
+    let alone = |index: usize| peers.env.node_spec("server", peers.ports[index], &[]).launch();
+    let _others = ready([0, 1].map(alone));
+    let mut server = peers.spec(peers.ports[2], &[]).launch();
+    assert_explains(&peers.env, &server, "first started without --peers", "different clusters");
+    server.kill();
+    let stale = "0".repeat(32);
+    let server = peers.spec(peers.ports[2], &["--cluster-id", &stale]).launch();
+    assert_explains(&peers.env, &server, &format!("cluster ID is {stale}, but"), "--cluster-id");
+}
+
 #[test]
 fn cluster_forms_once_although_its_servers_are_killed_at_random() {
     let peers = Peers::new();
@@ -75,7 +104,8 @@ fn servers_wait_for_every_peer_before_they_create_a_cluster() {
     let peers = Peers::new();
     let [first, second] = [0, 1].map(|index| peers.spec(peers.ports[index], &[]).launch());
     first.wait_for_log(&format!("a new cluster needs every peer, and 127.0.0.1:{}", peers.ports[2]));
-    second.get("/cluster").assert_problem(503, "starting");
+    let missing = format!("127.0.0.1:{} is unreachable", peers.ports[2]);
+    assert_explains(&peers.env, &second, &missing, "waiting for its peers");
     peers.assert_complete(&ready([first, second, peers.spec(peers.ports[2], &[]).launch()]));
 }
 

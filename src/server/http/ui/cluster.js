@@ -254,7 +254,11 @@ export function startCluster(signal) {
       renderCluster(await fetchStatus(await loadRoutes({timeout: CLUSTER_TIMEOUT_MS})));
       document.body.classList.remove('disconnected');
     } catch (error) {
-      showHealth('warning', 'The state of the cluster is unknown');
+      if (error.code === 'starting') {
+        showHealth('error', 'This node is not serving yet', {outages: [html('li', {className: 'error'}, error.message)]});
+      } else {
+        showHealth('warning', 'The state of the cluster is unknown');
+      }
       document.body.classList.add('disconnected');
       throw error;
     } finally {
