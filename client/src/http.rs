@@ -289,7 +289,7 @@ impl NodeResponse {
                 Err(AttemptError { is_final: true, ..error.into() })
             }
             _ => Err(Error::new(ErrorCode::Unreachable, detail)
-                .hint("run `catstore status` to see which nodes are down")
+                .hint("run `catstore status` to see which nodes are missing, and why")
                 .into()),
         }
     }
@@ -354,7 +354,8 @@ fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: D
     let error = if is_write {
         unknown_outcome(format!("{detail}; the write may have been applied"))
     } else {
-        Error::new(ErrorCode::Unreachable, detail).hint("run `catstore status` to see which nodes are down")
+        Error::new(ErrorCode::Unreachable, detail)
+            .hint("run `catstore status` to see which nodes are missing, and why")
     };
     AttemptError { no_response: true, ..error.into() }
 }

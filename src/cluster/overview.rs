@@ -197,6 +197,9 @@ impl Assessment<'_> {
         if worker.entry.address.is_empty() {
             return Some("has not started in this cluster");
         }
+        if let Some(absence) = &worker.absence {
+            return Some(absence.state.describe());
+        }
         if worker.alive == Some(false) {
             return Some("is down");
         }
@@ -345,6 +348,32 @@ impl Assessment<'_> {
         (state, if problems.is_empty() { summary } else { format!("{summary} ({problems})") })
     }
 
+    /// Returns how the group regains its quorum without a loss, and the condition under which to promote a member instead.
+    fn ways_to_a_quorum(&self) -> (String, &'static str) {
+        let absent = self.members.iter().copied().filter(|member| member.alive == Some(false));
+        let (empty, others): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
+            absent.partition(|member| member.has_lost_data());
+        let names = |members: &[&WorkerStatus]| {
+            members.iter().map(|member| member.label()).collect::<Vec<_>>().join(" and ")
+        };
+        if let Some(running) = others.iter().find(|member| member.absence.is_some()) {
+            let remedy = format!("{} is running, so correct what keeps it out", running.label());
+            return (remedy, "only if that is impossible, stop it, and then");
+        }
+        let if_lost = "if that is lost for good, and they are not just cut off";
+        if empty.is_empty() {
+            ("start its other members with their current data".to_owned(), if_lost)
+        } else if others.is_empty() {
+            let remedy = format!(
+                "{} cannot rejoin without one; if the data still exists, put it back and restart",
+                names(&empty)
+            );
+            (remedy, "if it is lost for good")
+        } else {
+            (format!("start the members that still have their data ({})", names(&others)), if_lost)
+        }
+    }
+
     /// Returns the commands that would end a state from which the group does not recover by itself.
     fn advice(&self) -> Vec<String> {
         let promote =
@@ -378,14 +407,9 @@ impl Assessment<'_> {
             && has_lost_quorum
             && let Some(survivor) = best.or(outdated)
         {
-            advice.push(format!(
-                "group {} has no quorum: start its other members with their current data",
-                self.group
-            ));
-            advice.push(format!(
-                "  if that is lost for good, and they are not just cut off: {}",
-                promote(survivor)
-            ));
+            let (remedy, condition) = self.ways_to_a_quorum();
+            advice.push(format!("group {} has no quorum: {remedy}", self.group));
+            advice.push(format!("  {condition}: {}", promote(survivor)));
         }
         advice
     }
@@ -457,6 +481,7 @@ mod tests {
             heartbeat_age_ms: Some(1),
             report: Some(report),
             restart_command: (condition == "down").then(|| format!("restart {index}")),
+            absence: None,
         }
     }
 

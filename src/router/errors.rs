@@ -5,7 +5,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::{self, Transaction};
 
 /// The hint for errors that are caused by unreachable workers.
-pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which nodes are down and how to restart them; \
+pub const NO_QUORUM_HINT: &str = "run `catstore status` to see which nodes are missing, and why; \
                                   if a majority is permanently lost, it names a member for `catstore promote`";
 
 /// Returns the error for a group without a reachable leader.

@@ -46,8 +46,8 @@ pub use slot_migration::{
     MigrationPhase, MigrationProgress, MigrationStatus, MigrationTask, SlotSet, SlotSpan,
 };
 pub use status::{
-    ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT, MasterStatus,
-    MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
+    Absence, AbsenceState, ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT,
+    MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
 pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, database_of_token};
 pub use usage::{LARGEST_KEYS, Usage, UsageEntry, UsagePage, keep_largest};

@@ -213,6 +213,53 @@ pub struct WorkerStatus {
     pub report: Option<WorkerReport>,
     /// The command that restarts the worker, if it is down.
     pub restart_command: Option<String>,
+    /// Set if a server sends no heartbeats although it is running.
+    pub absence: Option<Absence>,
+}
+
+/// Why a server that is running takes no part in its cluster.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Absence {
+    /// What the master has found at its address.
+    pub state: AbsenceState,
+    /// The particulars and the remedy, for people.
+    pub reason: String,
+}
+
+/// The kinds of [`Absence`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum AbsenceState {
+    /// The server has not finished starting.
+    Starting,
+    /// It no longer has its data directory, and waits to rejoin with another.
+    Waiting,
+    /// It and the master do not accept each other's token or certificate.
+    Rejected,
+    /// It belongs to another cluster.
+    Foreign,
+}
+
+impl AbsenceState {
+    /// Returns the name that the state has in JSON, such as `waiting`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            AbsenceState::Starting => "starting",
+            AbsenceState::Waiting => "waiting",
+            AbsenceState::Rejected => "rejected",
+            AbsenceState::Foreign => "foreign",
+        }
+    }
+
+    /// Returns what follows the name of the server in a sentence, such as `is starting`.
+    pub fn describe(self) -> &'static str {
+        match self {
+            AbsenceState::Starting => "is starting",
+            AbsenceState::Waiting => "is waiting to rejoin without its data",
+            AbsenceState::Rejected => "has a different token or TLS setup",
+            AbsenceState::Foreign => "belongs to another cluster",
+        }
+    }
 }
 
 impl WorkerStatus {
@@ -224,6 +271,11 @@ impl WorkerStatus {
     /// Returns how commands refer to the worker, such as `alpha` or `1`.
     pub fn argument(&self) -> String {
         self.name.clone().unwrap_or_else(|| self.index.to_string())
+    }
+
+    /// Returns whether the server is known to run without its data directory.
+    pub fn has_lost_data(&self) -> bool {
+        self.absence.as_ref().is_some_and(|absence| absence.state == AbsenceState::Waiting)
     }
 
     /// Returns the report from the last heartbeat, if that is recent.

@@ -338,7 +338,7 @@ pub fn render(status: &MasterStatus) -> String {
             &[4, 5, 6, 7],
             servers.iter().map(|server| with_zone(worker_row(status, server), server)),
         );
-        out.extend(servers.iter().map(|server| worker_notes(server)));
+        out.extend(servers.iter().map(|server| worker_notes(status, server)));
         out += &master_half_notes(status, &servers);
     }
     if !workers.is_empty() {
@@ -350,7 +350,7 @@ pub fn render(status: &MasterStatus) -> String {
             &[0, 1, 5, 6, 7],
             workers.iter().map(|worker| with_zone(worker_row(status, worker), worker)),
         );
-        out.extend(workers.iter().map(|worker| worker_notes(worker)));
+        out.extend(workers.iter().map(|worker| worker_notes(status, worker)));
     }
     out.extend(upgrade_note(status));
     out.extend(missing_port_note(status, "--sentinel-port", |entry| entry.sentinel_port));
@@ -517,7 +517,7 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
             (None, "unreachable") => {
                 format!("{name} is down, and in no group: start it, or run `catstore drain {name}`\n")
             }
-            (None, _) => format!("{name} is joining; its log says what it is waiting for\n"),
+            (None, _) => format!("{name} is joining; its log and its /health say what it is waiting for\n"),
             (Some(server), _) if is_sound(master) || server.alive != Some(true) => continue,
             (Some(_), "open") => format!("the master of {name} does not keep up with its leader\n"),
             (Some(_), "closed") => {
@@ -591,18 +591,25 @@ fn masters(status: &MasterStatus) -> String {
     out
 }
 
-fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
-    let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
-    let report = worker.report.as_ref();
-    let live_report = worker.live_report();
-    let state = match (worker.alive, report) {
+fn worker_state(worker: &WorkerStatus) -> &str {
+    if let Some(absence) = &worker.absence {
+        return absence.state.as_str();
+    }
+    match (worker.alive, &worker.report) {
         (None, _) => "unknown",
         (Some(false), _) => "down",
         (Some(true), Some(report)) if report.disk_full => "disk full",
         (Some(true), Some(report)) => &report.state,
         // The worker is reachable but not serving, so it sent no report.
         (Some(true), None) => "not open",
-    };
+    }
+}
+
+fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
+    let WorkerStatus { index, entry: NodeEntry { group, address, .. }, .. } = worker;
+    let report = worker.report.as_ref();
+    let live_report = worker.live_report();
+    let state = worker_state(worker);
     let keys = or_dash(live_report.and_then(|report| report.keys));
     let size = or_dash(live_report.and_then(|report| report.bytes).map(text::format_bytes));
     // A failed leader's last heartbeat may make it appear alive for a short time after its successor is elected.
@@ -645,7 +652,7 @@ fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
 }
 
 /// Formats advice for a worker that is down or has found corrupt values.
-fn worker_notes(worker: &WorkerStatus) -> String {
+fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let label = worker.label();
     let argument = worker.argument();
     let data = match worker.entry.data.strip_suffix("/worker") {
@@ -659,6 +666,14 @@ fn worker_notes(worker: &WorkerStatus) -> String {
             "{label} was on {} in the original cluster: start a {mode} on its volume with --from-cluster, or, once its group has a quorum, run `catstore drain {argument}`\n",
             worker.entry.location.host
         );
+    } else if let Some(absence) = &worker.absence {
+        text += &format!("{label} {}\n", absence.state.describe());
+        // A server without data knows less about a lost quorum than the advice for its group does.
+        let has_advice =
+            status.groups.iter().any(|group| group.group == worker.entry.group && !group.advice.is_empty());
+        if !(worker.has_lost_data() && has_advice) {
+            text += &format!("  {}\n", text::sanitize(&absence.reason));
+        }
     } else if worker.alive == Some(false) {
         let seen = worker
             .heartbeat_age_ms
@@ -751,6 +766,7 @@ mod tests {
             heartbeat_age_ms: Some(5000),
             report: Some(report),
             restart_command: (!alive).then(|| format!("catstore worker 300{}", index + 1)),
+            absence: None,
         }
     }
 
@@ -893,12 +909,12 @@ mod tests {
     #[test]
     fn reports_repaired_and_unrecoverable_values() {
         let mut worker = worker(1, "follower", true);
-        assert_eq!(worker_notes(&worker), "");
+        assert_eq!(worker_notes(&status(), &worker), "");
         let report = worker.report.as_mut().unwrap();
         report.repaired_values = 1;
         report.unrecoverable_values = 2;
         assert_eq!(
-            worker_notes(&worker),
+            worker_notes(&status(), &worker),
             "worker 1 repaired 1 corrupt value from other replicas\n\
              worker 1 has 2 corrupt values with no intact replica: run `catstore verify 1`\n"
         );

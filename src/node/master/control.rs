@@ -334,7 +334,7 @@ fn liveness_changes(
 
 /// Describes a topology change that the leader made on its own, for the log.
 fn describe(topology: &Topology, reports: &Reports, command: &TopologyCommand) -> String {
-    let liveness = |dead| if dead { "has been down for longer than --dead-after" } else { "is back" };
+    let liveness = |dead| if dead { "has been absent for longer than --dead-after" } else { "is back" };
     match command {
         TopologyCommand::StartMigration { from, to, slots } => {
             format!(

@@ -5,6 +5,7 @@
 //! joins a cluster. [`control`] runs the background loop, and [`recovery`] rebuilds a lost topology and
 //! detects a stale one. A closed master still answers heartbeats and routes requests with its last topology.
 
+mod absences;
 mod control;
 pub mod database_requests;
 pub mod recovery;
@@ -17,7 +18,7 @@ use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{
-    ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Obstacle,
+    Absence, ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Obstacle,
     Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::Instant;
@@ -64,6 +65,8 @@ pub struct Master {
     refreshing: Mutex<()>,
     deltas: Mutex<DeltaSource>,
     heartbeats: Mutex<BTreeMap<u32, LastHeartbeat>>,
+    /// By worker index.
+    absences: Mutex<BTreeMap<u32, Absence>>,
     /// Lock order: acquire this before `topology` and `heartbeats`.
     liveness: Mutex<Option<Arc<Liveness>>>,
     /// When this master started to collect heartbeats.
@@ -118,6 +121,7 @@ impl Master {
             refreshing: Mutex::default(),
             deltas: Mutex::default(),
             heartbeats: Mutex::default(),
+            absences: Mutex::default(),
             liveness: Mutex::default(),
             collecting_since: Mutex::new(Instant::now()),
             has_started: AtomicBool::new(false),
@@ -469,11 +473,17 @@ impl Master {
         let warming_up = self.check_warmed_up().is_err();
         let silent = self.liveness_of_silent_workers();
         let heartbeats = self.heartbeats();
-        let workers: Vec<WorkerStatus> = topology
+        let mut workers: Vec<WorkerStatus> = topology
             .workers
             .iter()
             .map(|(index, entry)| worker_status(*index, entry, heartbeats.get(index), silent, &topology))
             .collect();
+        for worker in workers.iter_mut().filter(|worker| worker.alive != Some(true)) {
+            worker.absence = self.absences.lock().get(&worker.index).cloned();
+            if worker.absence.is_some() {
+                worker.restart_command = None;
+            }
+        }
         let masters = topology.master_nodes.iter().filter(|(_, master)| master.removal_reason.is_none());
         let voting = stats.voters.iter().filter_map(|voter| topology.master_nodes.get(voter));
         let locations =
@@ -564,6 +574,7 @@ fn worker_status(
         report: heartbeat.and_then(|heartbeat| heartbeat.report.clone()),
         restart_command: (alive == Some(false) && entry.removal_reason.is_none())
             .then(|| restart_command("worker", entry, "--master", &topology.masters)),
+        absence: None,
     }
 }
 

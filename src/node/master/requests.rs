@@ -459,13 +459,13 @@ async fn drain_member(leader: &LeadingMaster<'_>, index: u32, request: DrainRequ
     if has_others && !health.last_entries.keys().any(|member| *member != index) {
         let detail = format!("no other live member of group {group} has a replica of the data on {label}");
         return Err(Error::new(ErrorCode::Conflict, detail)
-            .hint("run `catstore status` to see which members are down and how to restart them"));
+            .hint("run `catstore status` to see which members are missing, and why"));
     }
     // The worker would be shown as removed while its data may still be needed to restore the quorum.
     if has_others && !topology.has_majority(group, &health, None) {
         let detail = format!("group {group} has no quorum, so {label} cannot leave it");
         return Err(Error::new(ErrorCode::Conflict, detail)
-            .hint("run `catstore status` to see which members are down and how to restart them"));
+            .hint("run `catstore status` to see which members are missing, and why"));
     }
     simulate(&topology, &command)?;
     if !dry_run {

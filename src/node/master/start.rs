@@ -2,7 +2,7 @@
 
 use super::control::ControlLoop;
 use super::recovery::check_with_workers;
-use super::{Master, applied_topology};
+use super::{Master, absences, applied_topology};
 use crate::clock::Instant;
 use crate::cluster::founding::{Answer, members};
 use crate::cluster::membership::raft_id;
@@ -69,6 +69,8 @@ pub fn serve(master: &Arc<Master>, dir: DataDir) -> Result<()> {
     await_registration(master, &mut control)?;
     master.refresh();
     master.has_started.store(true, Ordering::Release);
+    let asking = Arc::clone(master);
+    spawn_thread("absences", move || absences::keep_asking(&asking))?;
     let master = Arc::clone(master);
     spawn_thread("master", move || control.run(&master)).map(drop)
 }

@@ -12,7 +12,7 @@ use crate::cluster::messages::{
 use crate::error::{Error, Result};
 use crate::rpc::{self, Endpoint, Json};
 use crate::store::identity::NodeKind;
-use endpoints::{Announce, Identification, Identify, Recovery, Register, RegisterMaster};
+use endpoints::{Announce, Identification, Identify, Ready, Recovery, Register, RegisterMaster};
 use std::sync::OnceLock;
 use std::time::Duration;
 
@@ -84,6 +84,13 @@ impl Peers {
     /// Returns the announcement of the node at `address`, which may belong to any cluster. Blocks.
     pub fn announcement(&self, address: &str, timeout: Duration) -> Result<Announcement> {
         call::<Announce>(&self.discovery_client, address, &(), timeout)
+    }
+
+    /// Succeeds if the node at `address`, which may belong to any cluster, is healthy. Blocks.
+    pub fn check_health(&self, address: &str, timeout: Duration) -> Result<()> {
+        self.discovery_client
+            .call_blocking::<Ready>(address, &(), Instant::now() + timeout, Duration::MAX)
+            .map_err(rpc::CallError::into_error)
     }
 
     /// Returns the status and topology of the worker at `address`, which may belong to any cluster. Blocks.

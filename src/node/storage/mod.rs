@@ -293,7 +293,7 @@ impl<M: StateMachine> Lifecycle for Store<M> {
             None if replica.leader() == Leader::Unknown => {
                 let detail = format!("this {} knows of no leader for its group", self.kind().as_str());
                 Err(Error::new(ErrorCode::NoQuorum, detail)
-                    .hint("run `catstore status` to see which nodes are down and how to restart them"))
+                    .hint("run `catstore status` to see which nodes are missing, and why"))
             }
             None => Ok(()),
         }

@@ -162,6 +162,11 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
         server.wait_for_log(&format!("catstore promote {} --accept-data-loss", survivor.address()));
         server.get("/kv/key").assert_status(503);
     }
+    let status = wait_until("the status knows that both are waiting", || {
+        let status = peers.env.run_at(&survivor, &["status"]).text();
+        (status.matches("is waiting to rejoin without its data\n").count() == 2).then_some(status)
+    });
+    assert!(status.contains("cannot rejoin") && !status.contains("down"), "{status}");
     promote().assert_exit(0);
     let servers = ready(empty);
     servers[0].assert_value("key", "value");

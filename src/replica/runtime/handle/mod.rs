@@ -285,7 +285,7 @@ impl<M: StateMachine> Replica<M> {
     fn read_result(&self, received: Option<Result<Result<()>, RecvError>>) -> Result<Arc<Snapshot<M>>> {
         let received = received.ok_or_else(|| {
             Error::new(ErrorCode::NoQuorum, "no quorum: a majority of the group did not reply in time")
-                .hint("run `catstore status` to see which members are down and how to restart them")
+                .hint("run `catstore status` to see which members are missing, and why")
         })?;
         received.map_err(|_| self.shared.closed_error())??;
         self.snapshot()

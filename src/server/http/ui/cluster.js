@@ -19,6 +19,11 @@ const STALE_BACKUP_MS = 60000;
 /** Error codes of a node that is open but cannot serve yet. Mirrors `ErrorCode::is_unavailable`. */
 const UNAVAILABLE_CODES = ['no_quorum', 'deadline_exceeded', 'starting', 'not_ready', 'stalled', 'interrupted'];
 
+/** What a server is called that is running but takes no part. The keys mirror `AbsenceState`. */
+const ABSENCES = {
+  starting: 'starting', waiting: 'waiting to rejoin', rejected: 'with a different token or TLS setup', foreign: 'in another cluster',
+};
+
 const panel = new Panel('groups');
 /** Why the status is forbidden, as it is to a token limited to databases. The routing table then stands in. */
 let refusal = null;
@@ -92,7 +97,8 @@ function nodeItem({title, name, role, details, zone, isUp, isLeader}) {
     ...[...details, zone && `zone ${zone}`].filter(Boolean).map(line => html('div', {className: 'muted'}, line)));
 }
 
-function workerRole({alive, report}) {
+function workerRole({alive, report, absence}) {
+  if (absence) return ABSENCES[absence.state];
   if (!alive) return alive === false ? 'down' : 'unknown';
   if (report?.state !== 'open') return report?.state ?? 'starting';
   const {snapshot} = report;
@@ -160,6 +166,9 @@ function groupCard(status, group) {
       html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
     html('ul', {className: 'nodes'}, ...members),
     html('p', {className: severity(group)}, group.fault_tolerance),
+    // A server without data knows less about a lost quorum than the advice does.
+    ...workers.filter(({absence}) => absence && !(absence.state === 'waiting' && group.advice.length))
+      .map(({name, absence}) => html('p', {}, `${name}: ${absence.reason}`)),
     ...(group.advice ?? []).map(line => html('p', {}, line)),
     group.archive ? backupLine(group.archive) : null,
     html('p', {className: 'muted'}, describeContents(status, group)),
@@ -222,8 +231,12 @@ function showHealth(className, health, {size = '', outages = []} = {}) {
 
 /** Returns the CSS class and the text of the headline. It is green only if everything is known to be well. */
 function describeHealth(status, workers, owners, noun) {
-  const down = workers.filter(worker => worker.alive === false).length;
-  const unknown = workers.filter(worker => worker.alive === null).length;
+  const down = workers.filter(worker => worker.alive === false && !worker.absence).length;
+  const absent = Object.entries(ABSENCES).flatMap(([state, text]) => {
+    const count = workers.filter(worker => worker.absence?.state === state).length;
+    return count ? [`${plural(count, noun)} ${text}`] : [];
+  });
+  const unknown = workers.filter(worker => worker.alive === null && !worker.absence).length;
   const notOpen = workers.filter(worker => worker.alive && worker.report?.state !== 'open').length;
   const unavailable = owners.filter(group => group.state === 'unavailable').length;
   const degraded = owners.filter(group => group.state === 'degraded').length;
@@ -235,9 +248,10 @@ function describeHealth(status, workers, owners, noun) {
   const problems = [
     unavailable && `${plural(unavailable, 'group')} unavailable`,
     down && `${plural(down, noun)} down`,
+    ...absent,
     notOpen && `${plural(notOpen, noun)} not serving`,
     unknown && `${plural(unknown, noun)} in an unknown state`,
-    !down && !notOpen && degraded && `${plural(degraded, 'group')} degraded`,
+    !down && !absent.length && !notOpen && degraded && `${plural(degraded, 'group')} degraded`,
     refusal && leaderless && `${plural(leaderless, 'group')} without a known leader`,
     !refusal && !hasLeader && (status.isPartial ? 'no master is reachable' : 'the masters have no leader'),
     (refusal || hasLeader) && mastersDown && `${plural(mastersDown, 'master')} not serving`,
