@@ -76,6 +76,15 @@ pub fn group_status(
                 .to_owned();
     } else if slots.is_empty() {
         fault_tolerance = "no slots assigned".to_owned();
+    } else if state == GroupState::Healthy
+        && leader_report.is_some_and(|report| workers.len() < report.peers.min(3))
+    {
+        // The server was first started alone. So may the others have been.
+        state = GroupState::Degraded;
+        fault_tolerance = format!(
+            "degraded: not all servers in --peers have joined; start them with empty data directories and the same \
+             token file; {fault_tolerance}"
+        );
     }
     GroupStatus {
         group: group.group,

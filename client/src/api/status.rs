@@ -108,7 +108,7 @@ pub struct WorkerReport {
     pub failing_requests: Vec<FailingRequests>,
     /// The last `CROSSSLOT` error that one of its clients has received, if that was within ten seconds.
     pub cross_slot_error: Option<String>,
-    /// The number of `--peers` of a server.
+    /// The number of `--peers` of a server, including itself.
     pub peers: usize,
     /// The databases whose writes it has rejected at their limit in the last ten seconds.
     pub full_databases: Vec<u8>,

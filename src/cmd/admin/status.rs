@@ -35,6 +35,9 @@ const NEARLY_FULL_PERCENT: u64 = 90;
 const MAX_DATABASE_ROWS: usize = 20;
 const MAX_NAMED_DATABASES: usize = 3;
 
+const AWAITS_RESTORE: &str = "the cluster keeps applications out until `catstore restore` has completed";
+const FORMING: &str = "the cluster is new, and serves requests once all of its servers have joined it";
+
 /// Arguments of `catstore status`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -44,8 +47,8 @@ pub struct Args {
     /// Refresh every second until interrupted
     #[arg(long)]
     watch: bool,
-    /// Exit with status 3 unless every group that owns slots is known to accept writes, and otherwise with 7 if a voter
-    /// does not replicate them or requests keep failing
+    /// Exit with status 3 unless the cluster is known to accept the writes of applications, and otherwise with 7 if a
+    /// server does not replicate them, a database is full or locked, or requests keep failing
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// First wait until --check would succeed, for example after restarting a server
@@ -115,7 +118,14 @@ fn awaits_heartbeats(status: &MasterStatus) -> bool {
 }
 
 fn check(status: &MasterStatus) -> Result<()> {
-    check_availability(status).and(check_redundancy(status))
+    if status.forming {
+        return Err(Error::new(ErrorCode::Starting, FORMING));
+    }
+    check_availability(status)?;
+    if status.awaits_restore {
+        return Err(Error::new(ErrorCode::Starting, AWAITS_RESTORE));
+    }
+    check_redundancy(status)
 }
 
 /// Fails unless there is a group that owns slots and every such group is available.
@@ -127,9 +137,8 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
             None => Error::new(ErrorCode::NoQuorum, "no workers are known, and the masters have no leader"),
         });
     }
-    let unavailable = owners.iter().filter(|group| {
-        status.forming || matches!(group.state, GroupState::Unavailable | GroupState::Unknown)
-    });
+    let unavailable =
+        owners.iter().filter(|group| matches!(group.state, GroupState::Unavailable | GroupState::Unknown));
     let unavailable: Vec<&&GroupStatus> = unavailable.collect();
     if unavailable.is_empty() {
         return Ok(());
@@ -158,7 +167,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
             problems.extend(slowness.map(|slowness| format!("{} {slowness}", worker.label())));
         }
     }
-    problems.extend(cross_slot_note(status));
+    problems.extend(refusals(status));
     // The masters notice that a server has stopped only when its heartbeats expire.
     let votes_in_group = |master: &MasterStatusEntry| {
         server_of(status, master).is_some_and(|server| {
@@ -190,6 +199,26 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
+}
+
+/// Describes what refuses the requests of some applications, although their groups are healthy.
+fn refusals(status: &MasterStatus) -> Vec<String> {
+    let mut refusals = Vec::from_iter(cross_slot_note(status));
+    for database in status.databases.iter().filter(|database| database.rejects_writes) {
+        refusals.push(format!("database {} is rejecting writes at its limit", database.label()));
+    }
+    for worker in status.workers.iter().filter(|worker| worker.entry.removal_reason.is_none()) {
+        let report = worker.live_report();
+        refusals.extend(report.iter().flat_map(|report| report.locks.clone()));
+        // A server has clients even if its group does not need it.
+        let is_refusing = worker.absence.is_some() || report.is_some_and(|report| report.state != "open");
+        let votes =
+            status.groups.iter().any(|group| group.has_slots() && group.voters.contains(&worker.index));
+        if worker.entry.server && is_refusing && !votes {
+            refusals.push(format!("{} is not serving ({})", worker.label(), worker_state(worker)));
+        }
+    }
+    refusals
 }
 
 /// Names the workers that were started without `option`, if others have that port.
@@ -373,10 +402,10 @@ pub fn render(status: &MasterStatus) -> String {
     out.extend(status.groups.iter().flat_map(|group| &group.advice).map(|line| format!("{line}\n")));
     out.extend(backup_note(&status.groups));
     if status.awaits_restore {
-        out += "the cluster keeps applications out until `catstore restore` has completed\n";
+        out += &format!("{AWAITS_RESTORE}\n");
     }
     if status.forming {
-        out += "the cluster is new, and serves requests once all of its servers have joined it\n";
+        out += &format!("{FORMING}\n");
     }
     for GroupStatus { group, draining, obstacles, .. } in &status.groups {
         if *draining {
@@ -831,6 +860,12 @@ mod tests {
         assert_eq!(code(&status), Err(ErrorCode::Degraded));
         status.groups[0].state = GroupState::Healthy;
         assert_eq!(code(&status), Ok(()));
+        assert_eq!(code(&MasterStatus { awaits_restore: true, ..status.clone() }), Err(ErrorCode::Starting));
+        let databases = vec![DatabaseStatus { rejects_writes: true, ..DatabaseStatus::default() }];
+        assert_eq!(code(&MasterStatus { databases, ..status.clone() }), Err(ErrorCode::Degraded));
+        let mut locked = status.clone();
+        locked.workers[0].report.as_mut().unwrap().locks.push("database 0 is locked".into());
+        assert_eq!(code(&locked), Err(ErrorCode::Degraded));
         status.masters[0].keeps_up = Some(false);
         assert_eq!(code(&status), Err(ErrorCode::Degraded));
         status.groups[0].state = GroupState::Unknown;

@@ -364,7 +364,7 @@ impl Worker {
             is_slow_leader: stats.role == "leader" && stats.health.bottleneck.is_some(),
             failing_requests: router.failing_requests(),
             cross_slot_error: router.cross_slot_error(),
-            peers: self.shared.founding.peers.len(),
+            peers: if self.shared.is_server() { self.configured_masters().len() } else { 0 },
             full_databases: published.map(|state| full_databases(&state.config)).unwrap_or_default(),
             request_rates: self.shared.request_rates.lock().clone(),
             epoch: view.epoch,

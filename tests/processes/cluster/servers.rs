@@ -427,3 +427,24 @@ fn status_tells_which_half_of_a_server_is_closed() {
     server.get("/close").assert_status(200);
     assert!(env.run_at(&server, &["status"]).stderr.contains("is closed"));
 }
+
+#[test]
+fn server_that_was_first_started_alone_is_not_healthy_without_its_peers() {
+    let peers = Peers::new();
+    let mut alone = peers.env.node_spec("server", peers.ports[0], &[]).spawn();
+    alone.stop();
+    let mut server = peers.spec(peers.ports[0], &[]).data(&alone.data).spawn();
+    wait_until("the check names the peers", || {
+        let check = peers.env.run_at(&server, &["status", "--check"]);
+        (check.code == 7 && check.stderr.contains("not all servers in --peers have joined")).then_some(())
+    });
+
+    // Peers with another token do not even say which cluster they belong to.
+    server.stop();
+    std::fs::write(peers.env.path("cwd/tokens"), "admin 0123456789abcdef0123456789abcdef\n").unwrap();
+    let stranger = |index: usize| {
+        peers.env.node_spec("server", peers.ports[index], &["--token-file", "tokens"]).launch()
+    };
+    let _strangers = ready([1, 2].map(stranger));
+    assert_explains(&peers.env, &server.spec.launch(), "the same token file", "reject each other");
+}
