@@ -14,12 +14,38 @@ pub fn render(databases: &[DatabaseStatus]) -> String {
     )
 }
 
-fn row(database: &DatabaseStatus) -> String {
-    let DatabaseStatus { number, settings, groups, keys, bytes, requests_per_second, .. } = database;
-    let policy = settings.policy;
+/// Like [`render`], without what matters only to a cluster of several servers.
+pub fn render_without_placement(databases: &[DatabaseStatus]) -> String {
+    let row = |database: &DatabaseStatus| {
+        let name = or_dash(database.settings.name.as_ref());
+        format!("{name}\t{}\t{}\t{}", database.number, usage(database), policy_notes(database).join(", "))
+    };
+    format_table(
+        "NAME\tNUMBER\tKEYS\tSIZE\tLIMIT\tREQUESTS/S\tNOTES",
+        &[1, 2, 3, 4, 5],
+        databases.iter().map(row),
+    )
+}
+
+/// Returns the cells from `KEYS` to `REQUESTS/S`.
+fn usage(database: &DatabaseStatus) -> String {
+    let keys = or_dash(database.keys);
+    let size = or_dash(database.bytes.map(format_bytes));
+    let limit = or_dash(database.settings.policy.max_size.map(format_bytes));
+    format!("{keys}\t{size}\t{limit}\t{}", database.requests_per_second)
+}
+
+fn policy_notes(database: &DatabaseStatus) -> Vec<&'static str> {
     let mut notes = Vec::new();
-    notes.extend(policy.dropping.then_some("dropping"));
-    notes.extend(policy.evict.then_some("evicts"));
+    notes.extend(database.settings.policy.dropping.then_some("dropping"));
+    notes.extend(database.settings.policy.evict.then_some("evicts"));
+    notes
+}
+
+fn row(database: &DatabaseStatus) -> String {
+    let DatabaseStatus { number, settings, groups, .. } = database;
+    let policy = settings.policy;
+    let mut notes = policy_notes(database);
     notes.extend(settings.pinned_to.map(|group| if *groups == [group] { "pinned" } else { "moving" }));
     notes.extend(match policy.layout {
         Layout::Auto if database.whole_uses.is_empty() => None,
@@ -32,11 +58,9 @@ fn row(database: &DatabaseStatus) -> String {
         groups.iter().map(u32::to_string).collect::<Vec<_>>().join(",")
     };
     format!(
-        "{}\t{number}\t{groups}\t{}\t{}\t{}\t{requests_per_second}\t{}",
+        "{}\t{number}\t{groups}\t{}\t{}",
         or_dash(settings.name.as_ref()),
-        or_dash(*keys),
-        or_dash(bytes.map(format_bytes)),
-        or_dash(policy.max_size.map(format_bytes)),
+        usage(database),
         notes.join(", ")
     )
 }

@@ -143,7 +143,9 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     if unavailable.is_empty() {
         return Ok(());
     }
-    let detail = if owners.iter().any(|group| group.state == GroupState::Unknown) {
+    let detail = if let Some(single) = SingleServer::of(status) {
+        single.verdict()
+    } else if owners.iter().any(|group| group.state == GroupState::Unknown) {
         "the state of the workers is unknown, because the master has just started or is cut off".to_owned()
     } else if let [group] = unavailable.as_slice() {
         format!("group {} is unavailable ({})", group.group, reason(group))
@@ -158,8 +160,11 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
 fn check_redundancy(status: &MasterStatus) -> Result<()> {
     let degraded =
         status.groups.iter().filter(|group| group.has_slots() && group.state == GroupState::Degraded);
-    let mut problems: Vec<String> =
-        degraded.map(|group| format!("group {} is degraded ({})", group.group, reason(group))).collect();
+    let describe = |group: &GroupStatus| match SingleServer::of(status) {
+        Some(_) => reason(group).to_owned(),
+        None => format!("group {} is degraded ({})", group.group, reason(group)),
+    };
+    let mut problems: Vec<String> = degraded.map(describe).collect();
     // Slowness is the likely reason why a member lags, or seems to be out of reach.
     if !problems.is_empty() {
         for worker in &status.workers {
@@ -339,8 +344,73 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
     Ok(status)
 }
 
+/// A cluster that consists of one server, whose operator need not know about groups, votes or slots.
+struct SingleServer<'a> {
+    server: &'a WorkerStatus,
+    group: &'a GroupStatus,
+}
+
+impl<'a> SingleServer<'a> {
+    fn of(status: &'a MasterStatus) -> Option<SingleServer<'a>> {
+        let ([master], [group]) = (&status.masters[..], &status.groups[..]) else { return None };
+        let server = server_of(status, master)?;
+        let is_alone = group.members == [server.index] && group.voters.len() <= 1 && !status.forming;
+        is_alone.then_some(SingleServer { server, group })
+    }
+
+    /// Returns a sentence on the state of the server.
+    fn verdict(&self) -> String {
+        let label = self.server.label();
+        if matches!(self.group.state, GroupState::Healthy | GroupState::Degraded) {
+            return self.group.fault_tolerance.clone();
+        }
+        match self.server.live_report().map(|report| (report.state.as_str(), report.disk_full)) {
+            Some((_, true)) => {
+                format!("unavailable for new data: {label} has a full disk; delete keys or free some space")
+            }
+            Some(("closed", _)) => format!("unavailable: {label} is closed"),
+            Some(("stalled", _)) => format!("unavailable: {label} is stalled; check its disk"),
+            Some(_) | None => format!("unavailable: {label} is not serving; if this lasts, check its log"),
+        }
+    }
+
+    fn render(&self, status: &MasterStatus) -> String {
+        let server = self.server;
+        let report = server.live_report();
+        let cells = [
+            server.label(),
+            worker_state(server).to_owned(),
+            or_dash(self.group.keys),
+            or_dash(self.group.bytes.map(text::format_bytes)),
+            or_dash(report.and_then(|report| report.free_bytes).map(text::format_bytes)),
+            status.software_version.clone(),
+        ];
+        let mut out = format!("cluster {}\n\n", status.cluster);
+        out += &text::format_table(
+            "SERVER\tSTATE\tKEYS\tSIZE\tFREE\tVERSION",
+            &[2, 3, 4],
+            std::iter::once(cells.join("\t")),
+        );
+        out += &format!("\n{}\n", self.verdict());
+        out += &worker_notes(status, server);
+        if status.state != "open" {
+            out +=
+                &format!("databases and tokens cannot be changed, because their store is {}\n", status.state);
+        }
+        out.extend(self.group.advice.iter().map(|line| format!("{line}\n")));
+        out.extend(backup_note(&status.groups));
+        if status.awaits_restore {
+            out += &format!("{AWAITS_RESTORE}\n");
+        }
+        out + &databases(status)
+    }
+}
+
 /// Formats the status as tables with explanatory notes.
 pub fn render(status: &MasterStatus) -> String {
+    if let Some(single) = SingleServer::of(status) {
+        return single.render(status);
+    }
     let mut out = format!("cluster {} epoch {}\n\n", status.cluster, status.epoch);
     if status.masters.iter().any(|master| !master.server) {
         out += &(masters(status) + "\n");
@@ -428,7 +498,11 @@ fn databases(status: &MasterStatus) -> String {
     let mut by_size = status.databases.clone();
     by_size.sort_by_key(|database| Reverse(database.bytes));
     let (shown, others) = by_size.split_at(by_size.len().min(MAX_DATABASE_ROWS));
-    let mut out = format!("\n{}", database_table::render(shown));
+    let table = match SingleServer::of(status) {
+        Some(_) => database_table::render_without_placement(shown),
+        None => database_table::render(shown),
+    };
+    let mut out = format!("\n{table}");
     if !others.is_empty() {
         out += &format!("and {} more: catstore database list\n", others.len());
     }
@@ -474,9 +548,10 @@ fn full_disk_note(status: &MasterStatus, report: &WorkerReport) -> Option<String
     let (largest, _) = parts.first()?;
     let sizes: Vec<String> =
         parts.iter().map(|(name, bytes)| format!("{name} ({})", text::format_bytes(*bytes))).collect();
+    let owner = SingleServer::of(status)
+        .map_or_else(|| format!("group {}", report.group), |single| single.server.label());
     Some(format!(
-        "the largest databases on the full disk of group {}: {}\n  see what to delete: catstore du --db {largest}\n",
-        report.group,
+        "the largest databases on the full disk of {owner}: {}\n  see what to delete: catstore du --db {largest}\n",
         sizes.join(", ")
     ))
 }

@@ -448,3 +448,20 @@ fn server_that_was_first_started_alone_is_not_healthy_without_its_peers() {
     let _strangers = ready([1, 2].map(stranger));
     assert_explains(&peers.env, &server.spec.launch(), "the same token file", "reject each other");
 }
+
+#[test]
+fn status_of_a_single_server_needs_no_knowledge_of_clusters() {
+    let env = TestEnv::new();
+    let server = env.server(&[]);
+    for (change, expected) in [(&["database", "create", "shop"][..], "shop"), (&["close", "0"], "is closed")]
+    {
+        env.run_at(&server, change).assert_exit(0);
+        let text = wait_until(expected, || {
+            let output = env.run_at(&server, &["status", "--check"]);
+            Some((output.text() + &output.stderr).to_lowercase()).filter(|text| text.contains(expected))
+        });
+        for word in ["epoch", "vote", "slot", "group", "quorum", "leader"] {
+            assert!(!text.contains(word), "{text}");
+        }
+    }
+}
