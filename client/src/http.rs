@@ -90,6 +90,8 @@ pub(crate) struct AttemptError {
     pub no_response: bool,
     /// Whether the node's host name could not be resolved. Implies `no_response`.
     pub is_unresolved: bool,
+    /// Whether something accepted the connection, but then closed it or spoke another protocol. Implies `no_response`.
+    pub is_not_http: bool,
     /// Whether retrying is forbidden, regardless of the error code.
     pub is_final: bool,
 }
@@ -101,6 +103,7 @@ impl From<Error> for AttemptError {
             retry_after: Duration::ZERO,
             no_response: false,
             is_unresolved: false,
+            is_not_http: false,
             is_final: false,
         }
     }
@@ -351,13 +354,20 @@ fn transport_error(address: &str, is_write: bool, error: ureq::Error, timeout: D
         }
         error => format!("{address} did not respond: {error}"),
     };
+    let is_not_http = match &error {
+        ureq::Error::Protocol(_) => true,
+        ureq::Error::Io(cause) => {
+            matches!(cause.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
+        }
+        _ => false,
+    };
     let error = if is_write {
         unknown_outcome(format!("{detail}; the write may have been applied"))
     } else {
         Error::new(ErrorCode::Unreachable, detail)
             .hint("run `catstore status` to see which nodes are missing, and why")
     };
-    AttemptError { no_response: true, ..error.into() }
+    AttemptError { no_response: true, is_not_http, ..error.into() }
 }
 
 fn unreachable(address: &str, cause: impl std::error::Error + Send + Sync + 'static) -> AttemptError {

@@ -202,12 +202,17 @@ impl Client {
     /// Returns the first error response among `failures`, or else reports that no node responded.
     fn no_routes_error(&self, failures: Vec<AttemptError>) -> Error {
         let mut dns_error = None;
+        let mut port_error = None;
         for failure in failures {
             match failure {
                 AttemptError { is_unresolved: true, error, .. } => dns_error = Some(error),
+                AttemptError { is_not_http: true, error, .. } => port_error = Some(error),
                 AttemptError { no_response: true, error, .. } => log::debug!("{error}"),
                 AttemptError { error, .. } => return error,
             }
+        }
+        if let Some(error) = port_error {
+            return error;
         }
         let error =
             Error::new(ErrorCode::Unreachable, format!("no node responded at {}", self.seeds.join(", ")));
@@ -226,6 +231,14 @@ impl Client {
             // Each node has a reason of its own.
             Err(failure) if failure.error.code() == ErrorCode::Starting => {
                 return Err(failure.error.context(&format!("{address} is not serving yet")).into());
+            }
+            Err(failure) if failure.is_not_http => {
+                let detail = format!("{address} accepts connections, but does not answer HTTP requests");
+                let error = Error::new(ErrorCode::Unreachable, detail).hint(
+                    "if that port is only for Redis or Sentinel clients, use the node's main port, which is 3000 by \
+                     default; if it is a load balancer, none of its nodes is ready, so ask one of them directly",
+                );
+                return Err(AttemptError { error, ..failure });
             }
             sent => sent?.json()?,
         };

@@ -390,6 +390,10 @@ fn sentinel_names_the_leader_and_announces_its_loss() {
     assert_eq!(role(&servers[leader]), "leader");
     assert!(matches!(ask(other, "SENTINEL sentinels jobs"), Value::Array(others) if others.len() == 2));
     ask(other, "GET key").assert_error("this is the Sentinel port");
+    for port in [sentinel_ports[other], data_ports[other]] {
+        let stderr = peers.env.run(&["status", "--master", &port.to_string()]).assert_exit(3).stderr;
+        assert!(stderr.contains("use the node's main port"), "{stderr}");
+    }
 
     // The data ports confirm what Sentinel says, and name only each other.
     let ask_data =
