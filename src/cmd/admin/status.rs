@@ -216,11 +216,17 @@ fn refusals(status: &MasterStatus) -> Vec<String> {
         let report = worker.live_report();
         refusals.extend(report.iter().flat_map(|report| report.locks.clone()));
         // A server has clients even if its group does not need it.
-        let is_refusing = worker.absence.is_some() || report.is_some_and(|report| report.state != "open");
+        let is_refusing = worker.absence.is_some()
+            || worker.alive == Some(true) && !report.is_some_and(WorkerReport::has_replica);
         let votes =
             status.groups.iter().any(|group| group.has_slots() && group.voters.contains(&worker.index));
         if worker.entry.server && is_refusing && !votes {
-            refusals.push(format!("{} is not serving ({})", worker.label(), worker_state(worker)));
+            refusals.push(format!("{} is running, but not serving", worker.label()));
+        }
+    }
+    for master in status.masters.iter().filter(|master| master.server && master.alive == Some(true)) {
+        if server_of(status, master).is_none() {
+            refusals.push(format!("{} is still joining", master_label(status, master)));
         }
     }
     refusals
