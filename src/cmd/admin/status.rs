@@ -48,7 +48,7 @@ pub struct Args {
     #[arg(long)]
     watch: bool,
     /// Exit with status 3 unless the cluster is known to accept the writes of applications, and otherwise with 7 if a
-    /// server does not replicate them, a database is full or locked, or requests keep failing
+    /// server does not replicate them, a database is locked, or requests keep failing
     #[arg(long, conflicts_with = "watch")]
     check: bool,
     /// First wait until --check would succeed, for example after restarting a server
@@ -94,7 +94,7 @@ impl Args {
 fn wait_until_healthy(args: &ClientArgs) -> Result<()> {
     let mut next_report = Instant::now();
     loop {
-        let error = match args.connect_patiently().and_then(|client| fetch(&client)) {
+        let error = match args.connect_promptly().and_then(|client| fetch(&client)) {
             Ok(status) => match check(&status) {
                 Ok(()) => return Ok(()),
                 Err(error) => error,
@@ -206,12 +206,10 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
 }
 
-/// Describes what refuses the requests of some applications, although their groups are healthy.
+/// Describes what refuses the requests of some applications, although their groups are healthy. A database at its
+/// limit does not count, because one application must not hold up a rolling upgrade.
 fn refusals(status: &MasterStatus) -> Vec<String> {
     let mut refusals = Vec::from_iter(cross_slot_note(status));
-    for database in status.databases.iter().filter(|database| database.rejects_writes) {
-        refusals.push(format!("database {} is rejecting writes at its limit", database.label()));
-    }
     for worker in status.workers.iter().filter(|worker| worker.entry.removal_reason.is_none()) {
         let report = worker.live_report();
         refusals.extend(report.iter().flat_map(|report| report.locks.clone()));
@@ -943,7 +941,7 @@ mod tests {
         assert_eq!(code(&status), Ok(()));
         assert_eq!(code(&MasterStatus { awaits_restore: true, ..status.clone() }), Err(ErrorCode::Starting));
         let databases = vec![DatabaseStatus { rejects_writes: true, ..DatabaseStatus::default() }];
-        assert_eq!(code(&MasterStatus { databases, ..status.clone() }), Err(ErrorCode::Degraded));
+        assert_eq!(code(&MasterStatus { databases, ..status.clone() }), Ok(()));
         let mut locked = status.clone();
         locked.workers[0].report.as_mut().unwrap().locks.push("database 0 is locked".into());
         assert_eq!(code(&locked), Err(ErrorCode::Degraded));
