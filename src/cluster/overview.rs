@@ -3,8 +3,8 @@
 use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
 use super::topology::round_down_to_odd;
 use crate::api::{
-    FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine, SlotSet,
-    WorkerReport, WorkerStatus,
+    AbsenceState, FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine,
+    SlotSet, WorkerReport, WorkerStatus,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -218,6 +218,7 @@ impl Assessment<'_> {
         let Some(report) = worker.live_report() else { return Some("has not reported") };
         Some(match report.state.as_str() {
             "open" if report.disk_full => "has a full disk",
+            "open" if report.voters.is_empty() && self.leader.is_none() => AbsenceState::Waiting.describe(),
             "open" if !report.has_replica() => "is receiving a snapshot",
             "open" if self.leader.is_some_and(lags) => "does not keep up with its leader",
             "open" => return None,

@@ -767,6 +767,8 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
         Some(parent) if worker.entry.server => parent,
         _ => &worker.entry.data,
     };
+    let has_advice =
+        status.groups.iter().any(|group| group.group == worker.entry.group && !group.advice.is_empty());
     let mut text = String::new();
     if worker.entry.address.is_empty() {
         let mode = if worker.entry.server { "server" } else { "worker" };
@@ -777,8 +779,6 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
     } else if let Some(absence) = &worker.absence {
         text += &format!("{label} {}\n", absence.state.describe());
         // A server without data knows less about a lost quorum than the advice for its group does.
-        let has_advice =
-            status.groups.iter().any(|group| group.group == worker.entry.group && !group.advice.is_empty());
         if !(worker.has_lost_data() && has_advice) {
             text += &format!("  {}\n", text::sanitize(&absence.reason));
         }
@@ -791,7 +791,8 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
         text.extend(
             worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
         );
-        if worker.entry.server {
+        // A replacement needs a quorum.
+        if worker.entry.server && !has_advice && status.leader.is_some() {
             text += &format!("  or start another with: --advertise NAME --replace {argument}\n");
         }
     } else if let Some(report) = worker.live_report() {

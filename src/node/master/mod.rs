@@ -583,7 +583,7 @@ fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[Strin
     if entry.server {
         // Its options, such as its peers, are the same on every machine, but only the operator knows them.
         return format!(
-            "catstore server, with its original options, on {} (if it is running, see its log)",
+            "on {}, `sudo systemctl start catstore` or its original command (if it is running, see its log)",
             entry.location.host
         );
     }
