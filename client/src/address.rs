@@ -3,10 +3,13 @@
 use crate::error::{Error, ErrorCode, Result};
 use std::net::Ipv6Addr;
 
+/// The port of an address that names none.
+pub const DEFAULT_PORT: u16 = 3000;
+
 /// Normalizes a node address to `host:port`, the form used in the cluster topology.
 ///
-/// Accepts `3000`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to `127.0.0.1`. Host
-/// names are not resolved.
+/// Accepts `3000`, `host`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to `127.0.0.1`, and a bare
+/// host to [`DEFAULT_PORT`]. Host names are not resolved.
 ///
 /// # Errors
 ///
@@ -19,19 +22,24 @@ use std::net::Ipv6Addr;
 ///
 /// assert_eq!(parse_address("3000")?, "127.0.0.1:3000");
 /// assert_eq!(parse_address("http://db1:3000/")?, "db1:3000");
-/// assert!(parse_address("db1").is_err());
+/// assert_eq!(parse_address("db1")?, "db1:3000");
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn parse_address(text: &str) -> Result<String> {
     let rest = text.trim().trim_start_matches("http://").trim_end_matches('/');
-    let (host, digits) = rest.rsplit_once(':').unwrap_or(("127.0.0.1", rest));
+    let default_port = DEFAULT_PORT.to_string();
+    let (host, digits) = match rest.rsplit_once(':') {
+        Some(parts) if !rest.ends_with(']') => parts,
+        None if rest.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", rest),
+        _ => (rest, default_port.as_str()),
+    };
     let is_name = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
     let ipv6 = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let is_host = is_name || ipv6.is_some_and(|ipv6| ipv6.parse::<Ipv6Addr>().is_ok());
     match digits.parse::<u16>() {
         Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
         _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {text:?}"))
-            .hint("use 3000, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
+            .hint("use 3000, host, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
     }
 }
 
@@ -47,6 +55,9 @@ mod tests {
             ("box-1.lan:3000", "box-1.lan:3000"),
             ("http://box:3000/", "box:3000"),
             ("http://3000", "127.0.0.1:3000"),
+            ("box", "box:3000"),
+            ("10.0.0.7", "10.0.0.7:3000"),
+            ("[::1]", "[::1]:3000"),
             ("10.0.0.7:1", "10.0.0.7:1"),
             ("[::1]:3000", "[::1]:3000"),
             ("http://[fe80::1]:65535/", "[fe80::1]:65535"),
@@ -60,7 +71,6 @@ mod tests {
         for text in [
             "",
             ":",
-            "box",
             "box:",
             "box:0",
             "box:65536",
@@ -68,7 +78,6 @@ mod tests {
             "70000",
             ":3000",
             "::1:3000",
-            "[::1]",
             "[x]:1",
             "a b:1",
             "https://box:1",

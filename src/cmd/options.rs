@@ -306,8 +306,23 @@ pub fn parse_name(text: &str) -> Result<String, &'static str> {
 
 /// Parses `--advertise`. A bare host name is returned unchanged; the node adds its listening port.
 fn parse_advertised(text: &str) -> Result<String> {
-    let is_address = text.contains(':') || text.bytes().all(|byte| byte.is_ascii_digit());
-    if is_address { parse_address(text) } else { Ok(text.to_owned()) }
+    if has_port(text) {
+        parse_address(text)
+    } else {
+        Ok(text.trim_start_matches("http://").trim_end_matches('/').to_owned())
+    }
+}
+
+/// Returns whether an address is more than a host.
+pub fn has_port(text: &str) -> bool {
+    let text = text.trim_start_matches("http://");
+    text.bytes().all(|byte| byte.is_ascii_digit()) || text.contains(':') && !text.ends_with(']')
+}
+
+/// Parses the address of another server. `port` is the default port.
+pub fn parse_peer(text: &str, port: u16) -> Result<String> {
+    let text = text.to_ascii_lowercase();
+    if has_port(&text) { parse_address(&text) } else { parse_address(&format!("{text}:{port}")) }
 }
 
 /// Returns the default data directory. There is none without a home directory, or for port 0, which selects a

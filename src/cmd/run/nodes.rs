@@ -3,7 +3,7 @@
 use super::demo;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_size};
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_peer, parse_size};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
@@ -192,13 +192,8 @@ fn parse_legacy_clone(text: &str) -> Result<Index> {
 
 /// Parses and sorts `--peers`. `port` is the default port.
 fn parse_peers(peers: &[String], port: u16) -> Result<Vec<String>> {
-    let parse = |text: &str| {
-        let has_port =
-            text.bytes().all(|byte| byte.is_ascii_digit()) || text.contains(':') && !text.ends_with(']');
-        parse_address(&if has_port { text.to_owned() } else { format!("{text}:{port}") }.to_ascii_lowercase())
-    };
     let texts = peers.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
-    let mut peers: Vec<String> = texts.map(parse).collect::<Result<_>>()?;
+    let mut peers: Vec<String> = texts.map(|text| parse_peer(text, port)).collect::<Result<_>>()?;
     peers.sort_unstable();
     let usage = |detail: String, hint: &str| Err(Error::new(ErrorCode::Usage, detail).hint(hint));
     if let Some([peer, _]) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -418,7 +413,8 @@ mod tests {
         assert_eq!(masters("3001 --data /x", None), ["127.0.0.1:3000"]);
         assert_eq!(masters("3001 --data /x", Some("3005,b:1")), ["127.0.0.1:3005", "b:1"]);
         assert_eq!(masters("3001 --data /x --master 3006,c:2", Some("3005")), ["127.0.0.1:3006", "c:2"]);
-        assert_eq!(options("3001 --data /x --master x", None).unwrap_err().code(), ErrorCode::Usage);
+        assert_eq!(masters("3001 --data /x --master x", None), ["x:3000"]);
+        assert_eq!(options("3001 --data /x --master x:y", None).unwrap_err().code(), ErrorCode::Usage);
     }
 
     #[test]
