@@ -3,7 +3,8 @@
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
 use std::fmt;
-use std::path::PathBuf;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A value parsed from one or more files. If a reload fails, the last valid value stays in use.
@@ -96,11 +97,24 @@ impl<T> fmt::Debug for Reloadable<T> {
 fn read(paths: &[PathBuf]) -> Result<String> {
     let read = |path: &PathBuf| match std::fs::read_to_string(path) {
         Ok(text) => Ok(text + "\n"),
-        Err(error) => Err(Error::new(ErrorCode::Usage, format!("cannot read {}", path.display()))
-            .cause(error)
-            .hint("create tokens and certificates with `catstore token`")),
+        Err(error) => Err(read_error(path, error)),
     };
     paths.iter().map(read).collect()
+}
+
+fn read_error(path: &Path, error: io::Error) -> Error {
+    let name = path.display();
+    let hint = match error.kind() {
+        ErrorKind::NotFound => "check the path, or copy the file from the machine on which it was created".to_owned(),
+        ErrorKind::PermissionDenied if path.exists() => format!(
+            "let the user of this process read it; for the catstore service, run `sudo chgrp catstore {name} && sudo chmod g+r {name}`"
+        ),
+        ErrorKind::PermissionDenied => {
+            "this process may not enter its directory; keep the files of the catstore service in /etc/catstore, with mode 755 on that directory".to_owned()
+        }
+        _ => "it must be a text file, with tokens or in PEM format".to_owned(),
+    };
+    Error::new(ErrorCode::Usage, format!("cannot read {name}")).cause(error).hint(hint)
 }
 
 fn display_paths(paths: &[PathBuf]) -> String {
