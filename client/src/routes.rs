@@ -3,7 +3,7 @@
 use crate::Client;
 use crate::api::{ClusterView, GroupView, MemberView};
 use crate::error::{Error, ErrorCode, Result};
-use crate::http::{AttemptError, NodeRequest};
+use crate::http::{AttemptError, NodeRequest, NodeResponse};
 use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
 use std::sync::{Arc, mpsc};
@@ -224,8 +224,27 @@ impl Client {
         )
     }
 
+    /// Makes the first contact without the token, so that a client which lacks the CA does not send it in plaintext to a
+    /// node that requires TLS.
+    fn check_transport(&self, address: &str, timeout: Duration) -> Result<(), AttemptError> {
+        if self.token.is_none() || !self.cached_view().cluster.is_empty() {
+            return Ok(());
+        }
+        let anonymous = Client { token: None, ..self.without_state() };
+        let sent = anonymous.send(address, &NodeRequest::idempotent(Method::GET, "/livez"), timeout);
+        // Reading the body returns the connection to the pool.
+        match sent.and_then(NodeResponse::bytes) {
+            Err(failure) if failure.no_response || failure.error.code() == ErrorCode::Forbidden => {
+                Err(failure)
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn fetch_view(&self, address: &str, timeout: Duration) -> Result<ClusterView, AttemptError> {
-        let sent = self.send(address, &NodeRequest::idempotent(Method::GET, "/cluster"), timeout);
+        let request = NodeRequest::idempotent(Method::GET, "/cluster");
+        let sent =
+            self.check_transport(address, timeout).and_then(|()| self.send(address, &request, timeout));
         self.record_attempt(address, sent.as_ref().is_err_and(|failure| failure.no_response));
         let view: ClusterView = match sent {
             // Each node has a reason of its own.

@@ -512,11 +512,19 @@ fn status_query_does_not_reopen_a_closed_master() {
 }
 
 #[test]
+fn token_is_not_sent_to_a_node_that_requires_tls() {
+    let node = MockNode::start(|_| problem_response("403 Forbidden", ErrorCode::Forbidden, ""));
+    let error = Client::builder(&node.address).token(Some("secret".into())).connect().err().unwrap();
+    assert_eq!(error.code(), ErrorCode::Forbidden);
+    assert!(node.requests.lock().iter().all(|request| !request.head.contains("secret")));
+}
+
+#[test]
 fn connect_sends_the_token_and_rejects_other_servers() {
     let node = MockNode::start(|_| respond("200 OK", "", "<html>"));
     let error = Client::builder(&node.address).token(Some("secret".into())).connect().err().unwrap();
     assert!(error.to_string().contains("did not respond like a catstore node"), "{error}");
-    assert!(node.requests.lock()[0].head.to_ascii_lowercase().contains("authorization: bearer secret"));
+    assert!(node.requests.lock()[1].head.to_ascii_lowercase().contains("authorization: bearer secret"));
     let result = Client::builder("3000").token(Some("a b".into())).connect();
     assert_eq!(result.err().map(|error| error.code()), Some(ErrorCode::Usage));
 }
