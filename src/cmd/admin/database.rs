@@ -145,8 +145,16 @@ pub struct DropArgs {
 #[derive(Debug, Clone, Copy)]
 struct Limit(Option<u64>);
 
+/// Requires a unit, because `10` would reject every write, or evict every key.
 fn parse_limit(text: &str) -> Result<Limit, String> {
-    if text == "none" { Ok(Limit(None)) } else { Ok(Limit(Some(parse_size(text)? as u64))) }
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    let bytes = parse_size(text).map_err(|_| "expected a size such as 500MiB or 10GiB")?;
+    if bytes > 0 && !text.contains(char::is_alphabetic) {
+        return Err(format!("add a unit, as in {text}GiB, {text}MiB or {text}B"));
+    }
+    Ok(Limit(Some(bytes as u64)))
 }
 
 fn parse_name(text: &str) -> Result<String> {

@@ -60,6 +60,7 @@ fn database_is_created_changed_and_dropped() {
         ("create shop", 4, "exists already"),
         ("create 7up", 2, "starts with a letter"),
         ("create blog --max-size 0", 2, "cannot be 0"),
+        ("create blog --max-size 10", 2, "add a unit"),
         ("create blog --max-size much", 2, "expected a size"),
         ("create blog --group 9", 4, "group 9 does not exist"),
         ("create blog --group b", 1, "no group b"),

@@ -265,7 +265,7 @@ fn attack_from(own: &str) {
     let node = &cluster.server;
     let nodes = [node, cluster.gateway()];
     Token::issue(&cluster, "create first");
-    let victim = Token::issue(&cluster, &format!("create {SECRET} --max-size {SECRET_LIMIT}"));
+    let victim = Token::issue(&cluster, &format!("create {SECRET} --max-size {SECRET_LIMIT}B"));
     let token = Token::issue(&cluster, &format!("token {own} --name attacker"));
     let others = DATABASES.iter().copied().filter(|database| *database != own).collect();
     let mut attacker = Attacker { token, nodes, others, rng: Rng::from_env() };
