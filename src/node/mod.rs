@@ -44,7 +44,7 @@ pub use affinity::Affinity;
 pub use config::tls::NodeTls;
 pub use config::tokens::{TokenFile, Tokens};
 pub use config::{MasterOptions, NodeOptions, SentinelOptions, WorkerOptions};
-pub use config::{address, tokens};
+pub use config::{address, certificate_names, tokens};
 pub use copies::CopyCounter;
 pub use lifecycle::{Listener, run, wait_until};
 pub use login::Login;

@@ -1,6 +1,7 @@
 //! Startup options of masters, workers and servers.
 
 pub mod address;
+pub mod certificate_names;
 pub(super) mod tls;
 pub mod tokens;
 

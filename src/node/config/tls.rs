@@ -1,5 +1,6 @@
 //! The node's TLS certificate, which can be replaced at run time.
 
+use super::certificate_names;
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::tls::{CaBundle, crypto_provider, handshake_error};
@@ -54,6 +55,15 @@ impl NodeTls {
         }
     }
 
+    fn names(&self) -> Vec<String> {
+        certificate_names::from_der(&self.certificate.get().0[0])
+    }
+
+    /// Returns the name in the certificate that the node at `host` shares with the others, if there is one.
+    pub fn shared_name(&self, host: &str) -> Option<String> {
+        certificate_names::shared(&self.names(), host).cloned()
+    }
+
     /// Returns the first DNS name in the certificate, unless it is a wildcard.
     pub(in crate::node) fn first_name(&self) -> Option<String> {
         let certificate = self.certificate.get();
@@ -66,6 +76,7 @@ impl NodeTls {
     /// `host`, or if it is about to expire and the current one is not. A new CA bundle is used only if the node's
     /// certificate can be verified against it.
     pub(in crate::node) fn reload(&self, host: &str) {
+        let mut lost = self.names();
         self.reload_certificate(host);
         self.authorities.reload_checked(|new| {
             // When all files are replaced together, the new certificate is rejected until its CA has been loaded.
@@ -81,6 +92,15 @@ impl NodeTls {
                 .map_err(|error| error.context("the new authorities would reject this node"))
         });
         self.reload_certificate(host);
+
+        let names = self.names();
+        lost.retain(|name| !names.contains(name));
+        if !lost.is_empty() {
+            log::warn!(
+                "the new certificate no longer lists {}; clients that connect by such a name may reject this node until it has one that does",
+                lost.join(", ")
+            );
+        }
     }
 
     fn reload_certificate(&self, host: &str) {

@@ -139,6 +139,22 @@ fn report(progress: &DatabaseProgress, is_complete: bool) -> HttpResponse {
     response
 }
 
+/// Returns the address in the URL of a new token. A name that all nodes share outlives this node.
+fn address_for_applications(call: &Call<'_>) -> String {
+    let own = call.node.address();
+    // Behind a mapped port, only the address that the client has used is reachable.
+    let host = call.header(HOST).and_then(|host| str::from_utf8(host).ok());
+    let used = host.filter(|host| address::split(host).1.is_some()).unwrap_or(own);
+    if let Some(tls) = &call.node.options().tls
+        && let Some(name) = tls.shared_name(address::host_of(own))
+        && let Some(port) = address::split(own).1
+        && address::split(used).1 == Some(port)
+    {
+        return address::join(&name, port);
+    }
+    used.to_owned()
+}
+
 /// Hands out a token, unless an earlier policy could still apply to what it writes.
 fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &TokenSecret) -> HttpResponse {
     if !progress.pending_groups.is_empty() {
@@ -148,9 +164,7 @@ fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &Token
     let number = progress.database.number;
     let token = secret.token(number);
     let scheme = if options.tls.is_some() { "rediss" } else { "redis" };
-    // Behind a mapped port, only the address that the client has used is reachable.
-    let host = call.header(HOST).and_then(|host| str::from_utf8(host).ok());
-    let address = host.filter(|host| address::split(host).1.is_some()).unwrap_or(call.node.address());
+    let address = address_for_applications(call);
     let issued = IssuedToken {
         number,
         name: progress.database.settings.name,
