@@ -21,6 +21,8 @@ CHECKED_BIN = $(or $(CATSTORE_BIN),$(CARGO_TARGET)/checked/catstore)
 
 # Find a toolchain that scripts/setup has just installed.
 export PATH := $(PATH):$(or $(CARGO_HOME),$(HOME)/.cargo)/bin
+# Keep the tests away from a cluster that is installed on this machine.
+export CATSTORE_CONFIG_DIR :=
 
 .PHONY: help setup demo test check deny fix build build-checked install uninstall deb dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \

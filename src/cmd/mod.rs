@@ -15,6 +15,7 @@
 mod admin;
 mod exit;
 mod help;
+mod installed;
 mod keys;
 mod options;
 mod run;

@@ -1,5 +1,6 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
+use super::installed::InstalledCluster;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_name, find_database};
@@ -15,19 +16,20 @@ use clap::builder::BoolishValueParser;
 use clap::{Arg, ArgAction};
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The address used when neither an option nor the environment names a cluster.
-pub const DEFAULT_MASTER: &str = "127.0.0.1:3000";
+/// The address used when nothing names a cluster.
+const DEFAULT_MASTER: &str = "127.0.0.1:3000";
 /// Number of leading bytes of a value that are examined to guess its content type.
 pub const SNIFF_LEN: usize = 4096;
 /// See [`ClientArgs::connect_patiently`].
 const PATIENT_CROSS_CHECK: Duration = Duration::from_secs(1);
 
 /// Credentials, used by clients and nodes alike.
-#[derive(Debug, Clone, Default, clap::Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub struct AuthArgs {
     /// File of access tokens. Requests are sent with the most privileged one. When starting a node, these are also
     /// the tokens that it accepts
@@ -41,9 +43,8 @@ pub struct AuthArgs {
 /// Options shared by all client commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ClientArgs {
-    /// Comma-separated addresses of any nodes in the cluster
+    /// Comma-separated addresses of any nodes in the cluster [default: as in /etc/catstore/catstore.env, or 127.0.0.1:3000]
     #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
-    #[arg(default_value = DEFAULT_MASTER)]
     pub master: Vec<String>,
     /// Credentials.
     #[command(flatten)]
@@ -157,6 +158,20 @@ impl AuthArgs {
 }
 
 impl ClientArgs {
+    /// Returns the options with which a recommended command reaches the same cluster, each after a space.
+    pub fn as_options(&self) -> String {
+        let mut options = String::new();
+        if !self.master.is_empty() {
+            options += &format!(" --master {}", text::shell_quote(&self.master.join(",")));
+        }
+        for (option, path) in [("--token-file", &self.token.token_file), ("--ca", &self.token.ca)] {
+            if let Some(path) = path {
+                options += &format!(" {option} {}", text::shell_quote(&path.to_string_lossy()));
+            }
+        }
+        options
+    }
+
     /// Connects to the configured cluster.
     pub fn connect(&self) -> Result<Client> {
         connect(&self.master, &self.token)
@@ -164,7 +179,7 @@ impl ClientArgs {
 
     /// Like [`ClientArgs::connect`], with a client that gives up on a request after `timeout`.
     pub fn connect_with_timeout(&self, timeout: Duration) -> Result<Client> {
-        builder(&self.master, &self.token)?.timeout(timeout).connect()
+        connect_with(&self.master, &self.token, |builder| builder.timeout(timeout))
     }
 
     /// Returns a client for the keys of `database`.
@@ -185,7 +200,7 @@ impl ClientArgs {
     /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands
     /// that vouch for, copy or replace the whole store.
     pub fn connect_patiently(&self) -> Result<Client> {
-        builder(&self.master, &self.token)?.cross_check(PATIENT_CROSS_CHECK).connect()
+        connect_with(&self.master, &self.token, |builder| builder.cross_check(PATIENT_CROSS_CHECK))
     }
 
     /// Like [`ClientArgs::connect_patiently`], but soon gives up on a node that cannot serve yet, and returns its reason.
@@ -198,19 +213,51 @@ impl ClientArgs {
     }
 }
 
-/// Connects to the cluster at `addresses`, as filtered by [`masters_or_default`].
+/// Connects to the cluster at `addresses`. The [`InstalledCluster`] supplies what is not given.
 pub fn connect(addresses: &[String], auth: &AuthArgs) -> Result<Client> {
-    builder(addresses, auth)?.connect()
+    connect_with(addresses, auth, |builder| builder)
+}
+
+fn connect_with(
+    addresses: &[String],
+    auth: &AuthArgs,
+    configure: impl Fn(ClientBuilder) -> ClientBuilder,
+) -> Result<Client> {
+    let connect = |addresses: &[String], auth: &AuthArgs| configure(builder(addresses, auth)?).connect();
+    let named = without_blanks(addresses);
+    match InstalledCluster::load() {
+        Ok(Some(installed)) => installed.connect(&named, auth, connect),
+        Err(error) if named.is_empty() && *auth == AuthArgs::default() => Err(error),
+        // Whoever has settings of their own does not depend on the file.
+        Ok(None) | Err(_) => connect(&named, auth),
+    }
 }
 
 fn builder(addresses: &[String], auth: &AuthArgs) -> Result<ClientBuilder> {
+    for path in auth.token_file.iter().chain(&auth.ca) {
+        // The usual advice, to change the permissions, is meant for a node.
+        if rustix::fs::access(path, rustix::fs::Access::READ_OK) == Err(rustix::io::Errno::ACCESS) {
+            return Err(read_error(path, rustix::io::Errno::ACCESS.into()));
+        }
+    }
     let builder = Client::builder(&masters_or_default(addresses).join(","));
     Ok(builder.token(auth.read_token()?).ca_file(auth.ca.clone()).on_retry(output::set_status_line))
 }
 
-/// Returns the non-empty `addresses`, or [`DEFAULT_MASTER`] if there are none.
+/// Explains why a command cannot read a file with settings or credentials.
+pub fn read_error(path: &Path, cause: io::Error) -> Error {
+    let is_denied = cause.kind() == io::ErrorKind::PermissionDenied;
+    let error = Error::new(ErrorCode::Usage, format!("cannot read {}", path.display())).cause(cause);
+    if is_denied { error.hint("run this command with sudo") } else { error }
+}
+
+fn without_blanks(addresses: &[String]) -> Vec<String> {
+    addresses.iter().filter(|text| !text.trim().is_empty()).cloned().collect()
+}
+
+/// Returns the non-empty `addresses`, or the default address if there are none.
 pub fn masters_or_default(addresses: &[String]) -> Vec<String> {
-    let explicit: Vec<String> = addresses.iter().filter(|text| !text.trim().is_empty()).cloned().collect();
+    let explicit = without_blanks(addresses);
     if explicit.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { explicit }
 }
 

@@ -6,6 +6,7 @@ mod linux;
 #[cfg(target_os = "macos")]
 mod macos;
 pub mod service_manager;
+pub mod settings;
 
 #[cfg(target_os = "linux")]
 use linux as platform;

@@ -125,6 +125,7 @@ impl TestEnv {
             .env("XDG_DATA_HOME", self.path("data"))
             .env("XDG_CACHE_HOME", self.path("cache"))
             .env("XDG_CONFIG_HOME", self.path("config"))
+            .env("CATSTORE_CONFIG_DIR", self.path("config"))
             .env("TMPDIR", self.path("tmp"))
             .current_dir(self.path("cwd"))
             .stdin(Stdio::null());

@@ -4,7 +4,7 @@ use super::restore::parse_moment;
 use super::source::{Source, format_run, quote};
 use crate::api::JsonBytes;
 use crate::api::slots::{split_database, stored_key};
-use crate::cmd::options::{ClientArgs, DEFAULT_MASTER, arg_bytes, parse_database};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::output;
 use crate::encoding::text::{self, format_time};
 use crate::error::Result;
@@ -93,18 +93,10 @@ impl Args {
     /// Returns a command line for the same repository and cluster.
     fn command(&self, subcommand: &str, database: &str, window: &Range<u64>) -> String {
         let mut line = format!("catstore {subcommand}");
-        let auth = &self.client.token;
-        for (option, path) in
-            [("", &self.repository), (" --token-file", &auth.token_file), (" --ca", &auth.ca)]
-        {
-            if let Some(path) = path {
-                line += &format!("{option} {}", quote(arg_bytes(path.as_os_str())));
-            }
+        if let Some(path) = &self.repository {
+            line += &format!(" {}", quote(arg_bytes(path.as_os_str())));
         }
-        let master = self.client.master.join(",");
-        if master != std::env::var("CATSTORE_MASTER").as_deref().unwrap_or(DEFAULT_MASTER) {
-            line += &format!(" --master {}", quote(master.as_bytes()));
-        }
+        line += &self.client.as_options();
         format!(
             "{line} --db {database} --from {} --to {}",
             format_time(window.start),

@@ -5,7 +5,7 @@ use super::source::{Source, format_run, quote};
 use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
-use crate::cmd::options::{ClientArgs, DEFAULT_MASTER, arg_bytes, parse_database};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text::{format_time, pluralize};
 use crate::error::{Error, ErrorCode, Result};
@@ -204,16 +204,7 @@ impl Args {
         let quote_path = |path: &Path| quote(arg_bytes(path.as_os_str()));
         let mut words = vec!["catstore undo".to_owned()];
         words.extend(self.repository.as_deref().map(quote_path));
-        if self.client.master != [DEFAULT_MASTER] {
-            words.push(format!("--master {}", quote(self.client.master.join(",").as_bytes())));
-        }
-        for (option, path) in
-            [("--token-file", &self.client.token.token_file), ("--ca", &self.client.token.ca)]
-        {
-            words.extend(path.as_deref().map(|path| format!("{option} {}", quote_path(path))));
-        }
-        words.push(format!("--run {}", format_run(id)));
-        words.join(" ")
+        format!("{}{} --run {}", words.join(" "), self.client.as_options(), format_run(id))
     }
 }
 

@@ -6,6 +6,7 @@ mod command_line;
 mod databases;
 mod delete_prefix;
 mod file_transfer;
+mod installed_settings;
 mod interrupt;
 mod operations;
 mod quick_start;

@@ -12,8 +12,12 @@ fn run(steps: &str) {
         return catstore_harness::skip("cannot create network namespaces");
     }
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/machines/fleet.py");
-    let output =
-        Command::new(script).arg(env!("CARGO_BIN_EXE_catstore")).args(steps.split(' ')).output().unwrap();
+    let output = Command::new(script)
+        .env("CATSTORE_CONFIG_DIR", "")
+        .arg(env!("CARGO_BIN_EXE_catstore"))
+        .args(steps.split(' '))
+        .output()
+        .unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
 }
 

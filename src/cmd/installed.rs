@@ -1,0 +1,187 @@
+//! The cluster of the server that is installed on this machine, as its settings file describes it.
+//!
+//! Client commands take only addresses and credentials from the file, so no setting of the server changes what they do. They
+//! use these credentials for no other cluster. Nodes never read the file: one that is started by hand must not join.
+
+use super::options::{AuthArgs, has_port, parse_peer, read_error};
+use crate::client::{Client, DEFAULT_PORT};
+use crate::error::{Error, ErrorCode, Result};
+use crate::node::address::{self, host_of, is_loopback};
+use crate::node::certificate_names;
+use crate::system::settings::{self, Variables};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+
+pub struct InstalledCluster {
+    /// The settings file.
+    pub path: PathBuf,
+    pub auth: AuthArgs,
+    /// Where to find the cluster, as `host:port`.
+    addresses: Vec<String>,
+    /// Its other addresses, which may not work from this machine.
+    aliases: Vec<String>,
+}
+
+impl InstalledCluster {
+    /// Reads the settings file, if there is one.
+    pub fn load() -> Result<Option<InstalledCluster>> {
+        let Some(path) = settings::find(settings::SERVER_FILE) else { return Ok(None) };
+        let variables = settings::read(&path).map_err(|error| read_error(&path, error))?;
+        let certificate =
+            variables.get("CATSTORE_TLS_CERT").and_then(|path| std::fs::read_to_string(path).ok());
+        let names = certificate_names::from_pem(&certificate.unwrap_or_default());
+        let cluster = InstalledCluster::new(&path, &variables, &names);
+        cluster.map(Some).map_err(|error| error.context(&path.to_string_lossy()))
+    }
+
+    /// `names` are those in the server's certificate.
+    fn new(path: &Path, variables: &Variables, names: &[String]) -> Result<InstalledCluster> {
+        let port = variables.get("CATSTORE_PORT").map_or(Ok(DEFAULT_PORT), |text| text.parse());
+        let port =
+            port.map_err(|error| Error::new(ErrorCode::Usage, "invalid CATSTORE_PORT").cause(error))?;
+        let list = |name: &str, port: u16| -> Result<Vec<String>> {
+            let texts = variables.get(name).into_iter().flat_map(|list| list.split(',')).map(without_scheme);
+            texts.filter(|text| !text.is_empty()).map(|text| parse_peer(text, port)).collect()
+        };
+
+        // The server is reached where it listens, unless its certificate rules that out.
+        let is_wildcard = |host: &str| host_of(host).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+        let host = variables.get("CATSTORE_HOST").filter(|host| !is_wildcard(host));
+        let host = host.map_or("127.0.0.1", |host| host_of(host));
+        let mut aliases = Vec::new();
+        if names.is_empty() || names.iter().any(|name| name == host) {
+            aliases.push(address::join(host, port));
+        }
+        aliases.extend(list("CATSTORE_ADVERTISE", port)?);
+        let remote_names = names.iter().filter(|name| !name.starts_with('*') && !is_loopback(name));
+        aliases.extend(remote_names.map(|name| address::join(name, port)));
+        aliases.push(address::join(host, port));
+        if is_loopback(host) {
+            aliases.push(address::join("localhost", port));
+        }
+
+        let peers = list("CATSTORE_PEERS", port)?;
+        let mut addresses = list("CATSTORE_MASTER", DEFAULT_PORT)?;
+        if addresses.is_empty() {
+            addresses.push(aliases[0].clone());
+            addresses.extend(peers.iter().filter(|peer| **peer != aliases[0]).cloned());
+        } else if peers.is_empty() {
+            // This may be a machine without a server.
+            aliases.clear();
+        }
+        aliases.extend(peers);
+
+        // A service runs in the root directory.
+        let file = |name: &str| variables.get(name).map(|path| Path::new("/").join(path));
+        let auth = AuthArgs { token_file: file("CATSTORE_TOKEN_FILE"), ca: file("CATSTORE_CA") };
+        Ok(InstalledCluster { path: path.to_owned(), auth, addresses, aliases })
+    }
+
+    /// Connects to the `named` addresses, or to this cluster if there are none. `given` overrides its credentials.
+    pub fn connect(
+        &self,
+        named: &[String],
+        given: &AuthArgs,
+        connect: impl Fn(&[String], &AuthArgs) -> Result<Client>,
+    ) -> Result<Client> {
+        let auth = AuthArgs {
+            token_file: given.token_file.clone().or(self.auth.token_file.clone()),
+            ca: given.ca.clone().or(self.auth.ca.clone()),
+        };
+        if named.is_empty() {
+            return connect(&self.addresses, &auth).map_err(|error| self.advise(error));
+        }
+        let mut known = [self.addresses.as_slice(), &self.aliases].concat();
+        if let Some(addresses) = find_all(named, &known) {
+            return connect(&addresses, &auth);
+        }
+
+        // Other addresses get the credentials only if they need some, and the cluster has since gained them as members.
+        let refusal = match connect(named, given) {
+            Err(error)
+                if matches!(error.code(), ErrorCode::Unauthorized | ErrorCode::Forbidden)
+                    && auth != *given =>
+            {
+                error
+            }
+            result => return result,
+        };
+        if let Ok(client) = connect(&self.addresses, &auth) {
+            let view = client.cached_view();
+            known.extend(view.masters.iter().cloned());
+            known.extend(
+                view.groups.iter().flat_map(|group| &group.members).map(|member| member.address.clone()),
+            );
+        }
+        match find_all(named, &known) {
+            Some(addresses) => connect(&addresses, &auth),
+            None => Err(refusal.hint(format!(
+                "the credentials in {} are used only for the known addresses of its cluster; pass --token-file FILE, and --ca FILE for TLS",
+                self.path.display()
+            ))),
+        }
+    }
+
+    /// Replaces the advice to start a node by hand.
+    fn advise(&self, error: Error) -> Error {
+        if error.code() != ErrorCode::Unreachable || error.hint_text().is_none() {
+            return error;
+        }
+        error.hint(format!(
+            "see why with `journalctl -u catstore`, start the server with `sudo systemctl start catstore`, or check {}",
+            self.path.display()
+        ))
+    }
+}
+
+fn without_scheme(text: &str) -> &str {
+    text.trim().trim_start_matches("https://").trim_end_matches('/')
+}
+
+/// Looks up each of the `named` addresses among the `known` ones. A bare host matches any port.
+fn find_all(named: &[String], known: &[String]) -> Option<Vec<String>> {
+    let find = |text: &str| {
+        let wanted = parse_peer(text, DEFAULT_PORT).ok()?;
+        known
+            .iter()
+            .find(|known| **known == wanted || !has_port(text) && host_of(known) == host_of(&wanted))
+            .cloned()
+    };
+    named.iter().map(|text| find(without_scheme(text))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(text: &str) -> Vec<String> {
+        text.split_whitespace().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn addresses_are_those_of_the_server_and_its_peers() {
+        for (settings, names, expected) in [
+            ("", "", "127.0.0.1:3000"),
+            ("PORT=7 PEERS=a,b:8 HOST=0.0.0.0", "a localhost 127.0.0.1", "127.0.0.1:7 a:7 b:8"),
+            ("HOST=10.0.0.1", "", "10.0.0.1:3000"),
+            ("HOST=10.0.0.1 PEERS=a,b", "b localhost 127.0.0.1", "b:3000 a:3000"),
+            ("ADVERTISE=a.x.y", "*.x.y", "a.x.y:3000"),
+            ("MASTER=https://cats PEERS=a,b", "", "cats:3000"),
+        ] {
+            let pairs = settings.split(' ').filter_map(|pair| pair.split_once('='));
+            let variables =
+                pairs.map(|(name, value)| (format!("CATSTORE_{name}"), value.to_owned())).collect();
+            let cluster = InstalledCluster::new(Path::new(""), &variables, &words(names)).unwrap();
+            assert_eq!(cluster.addresses, words(expected), "{settings}");
+        }
+    }
+
+    #[test]
+    fn one_unknown_address_makes_a_list_unknown() {
+        let known = words("127.0.0.1:7 b:7");
+        assert_eq!(find_all(&words("7 B"), &known).as_ref(), Some(&known));
+        for named in ["8", "b:3000", "b c"] {
+            assert_eq!(find_all(&words(named), &known), None, "{named}");
+        }
+    }
+}
