@@ -17,7 +17,7 @@ pub const BACKUP_FILE: &str = "backup.env";
 /// The variable in [`BACKUP_FILE`] with the location of the repository.
 pub const REPOSITORY: &str = "REPOSITORY";
 
-/// Values by name. None is empty.
+/// Values by name.
 pub type Variables = BTreeMap<String, String>;
 
 /// Returns the path of the settings file with this name, unless it is known not to exist.
@@ -31,7 +31,7 @@ pub fn find(name: &str) -> Option<PathBuf> {
     if is_absent { None } else { Some(path) }
 }
 
-/// Reads a file with the syntax of `EnvironmentFile=` in systemd.exec(5).
+/// Reads a file with the syntax of `EnvironmentFile=` in systemd.exec(5). Empty values are left out.
 ///
 /// # Errors
 ///

@@ -60,7 +60,7 @@ impl Args {
             None => Some(self.client.connect()?),
             Some(_) => self.client.connect_with_timeout(OPTIONAL_CLUSTER_TIMEOUT).ok(),
         };
-        let source = Source::open(self.repository.as_deref(), client.as_ref())?;
+        let source = Source::open(self.repository.as_deref(), client.as_ref(), &self.client)?;
         let reader = source.reader(client.as_ref()).without_foreign_cluster()?;
         let database = self.db.as_deref().map(|text| reader.find_database(text)).transpose()?;
         let label = |number: u8| match (&self.db, reader.client) {

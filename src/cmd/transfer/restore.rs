@@ -158,7 +158,7 @@ impl Args {
         {
             return periods::list(&Objects::open(location)?, self.branch);
         }
-        let repository = source::Source::open(self.path(), client)?;
+        let repository = source::Source::open(self.path(), client, &self.client)?;
         let objects = &repository.objects;
         if self.list {
             return periods::list(objects, self.branch);

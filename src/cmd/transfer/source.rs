@@ -1,16 +1,18 @@
 //! The repository that `restore`, `history` and `undo` read, and their temporary directory.
 
 use crate::client::Client;
+use crate::cmd::options::{ClientArgs, read_error};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text::{sanitize, shell_quote};
 use crate::error::{Error, ErrorCode, Result};
+use crate::system::settings;
 use crate::transfer::repository::archiver;
 use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::window::Reader;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use tempfile::TempDir;
 
 const SCRATCH_PREFIX: &str = "catstore-replay-";
@@ -25,13 +27,10 @@ pub(super) struct Source {
 
 impl Source {
     /// Opens the repository at `location`, or else the one that the cluster is archived to.
-    pub fn open(location: Option<&Path>, client: Option<&Client>) -> Result<Source> {
+    pub fn open(location: Option<&Path>, client: Option<&Client>, args: &ClientArgs) -> Result<Source> {
         let location = match location {
             Some(location) => location.to_owned(),
-            None => client.map(archiver::repository_of).transpose()?.flatten().map(PathBuf::from).ok_or_else(|| {
-                Error::new(ErrorCode::Usage, "the cluster has no continuous backup")
-                    .hint("name a repository, or start to record history with `catstore backup --follow REPOSITORY`")
-            })?,
+            None => default_repository(client, args)?.into(),
         };
         if !Objects::is_repository(&location) {
             return Err(Error::new(
@@ -59,6 +58,23 @@ impl Source {
             report: |line| output::eprint_line(line),
         }
     }
+}
+
+fn default_repository(client: Option<&Client>, args: &ClientArgs) -> Result<String> {
+    if let Some(location) = client.map(archiver::repository_of).transpose()?.flatten() {
+        return Ok(location);
+    }
+    // A cluster that replaces a lost one does not know the repository yet.
+    if args.master.is_empty()
+        && let Some(path) = settings::find(settings::BACKUP_FILE)
+    {
+        let mut variables = settings::read(&path).map_err(|error| read_error(&path, error))?;
+        if let Some(location) = variables.remove(settings::REPOSITORY) {
+            return Ok(location);
+        }
+    }
+    Err(Error::new(ErrorCode::Usage, "the cluster has no continuous backup")
+        .hint("name a repository, or start to record history with `catstore backup --follow REPOSITORY`"))
 }
 
 /// Creates and locks a temporary directory, after removing those of commands that were killed.

@@ -86,7 +86,8 @@ impl Args {
         let (window, period) = self.window()?;
         let client = self.client.connect_patiently()?;
         let selection = self.selection(&client).map_err(unchanged)?;
-        let source = Source::open(self.repository.as_deref(), Some(&client)).map_err(unchanged)?;
+        let source =
+            Source::open(self.repository.as_deref(), Some(&client), &self.client).map_err(unchanged)?;
         let reader = source.reader(Some(&client));
         let mut undo =
             Undo::prepare(&client, reader, &selection, window, self.filter()).map_err(unchanged)?;

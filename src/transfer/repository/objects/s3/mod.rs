@@ -2,6 +2,7 @@
 
 mod patience;
 mod profile;
+mod variables;
 
 use super::{Listed, download};
 use crate::error::{Error, Result};
@@ -36,15 +37,18 @@ impl Bucket {
         if bucket.is_empty() || !is_name(bucket) {
             return Err("the name of the bucket is invalid".to_owned());
         }
-        for (name, value) in std::env::vars_os() {
-            if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) {
-                check_setting(name, &value.to_string_lossy())?;
+        let variables = variables::load(bucket);
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in &variables {
+            check_setting(name, value)?;
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, value);
             }
         }
         // This fails only if it has been done already.
         let _ = std::sync::Arc::unwrap_or_clone(crate::tls::crypto_provider()).install_default();
 
-        let builder = profile::apply(AmazonS3Builder::from_env())?
+        let builder = profile::apply(builder, variables)?
             .with_bucket_name(bucket)
             // Only an endpoint that the user has given can be one without TLS.
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true")

@@ -1,6 +1,7 @@
 //! Reads a profile from `~/.aws/config` and `~/.aws/credentials`. As in the AWS CLI, variables take precedence.
 
 use super::check_setting;
+use crate::system::settings::Variables;
 use futures_util::future::{self, BoxFuture};
 use object_store::CredentialProvider;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
@@ -17,10 +18,10 @@ const UNSUPPORTED: [&str; 5] =
 type Profile = BTreeMap<String, String>;
 
 /// Adds what the variables leave open from the profile that `AWS_PROFILE` names, or else from the default one.
-pub(super) fn apply(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, String> {
-    let chosen = variable("AWS_PROFILE").or_else(|| variable("AWS_DEFAULT_PROFILE"));
+pub(super) fn apply(mut builder: AmazonS3Builder, variables: Variables) -> Result<AmazonS3Builder, String> {
+    let chosen = variable(&variables, "AWS_PROFILE").or_else(|| variable(&variables, "AWS_DEFAULT_PROFILE"));
     let name = chosen.as_deref().unwrap_or("default");
-    let profile = match read(name) {
+    let profile = match read(name, &variables) {
         Ok(profile) => profile,
         // A service may have no access to its home directory.
         Err(_) if chosen.is_none() => return Ok(builder),
@@ -41,7 +42,7 @@ pub(super) fn apply(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, Str
     if has_keys && chosen.is_some() {
         log::warn!("AWS_ACCESS_KEY_ID takes precedence over the keys of the AWS profile {name}");
     }
-    if has_keys || chosen.is_none() && variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
+    if has_keys || chosen.is_none() && variable(&variables, "AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
         return Ok(builder);
     }
     if let Some(setting) = UNSUPPORTED.iter().find(|setting| profile.contains_key(**setting)) {
@@ -55,20 +56,26 @@ pub(super) fn apply(mut builder: AmazonS3Builder) -> Result<AmazonS3Builder, Str
     }
     let first = keys(&profile)
         .ok_or_else(|| format!("the keys of the AWS profile {name} are incomplete or invalid"))?;
-    Ok(builder.with_credentials(Arc::new(RotatingKeys { profile: name.to_owned(), last: Mutex::new(first) })))
+    Ok(builder.with_credentials(Arc::new(RotatingKeys {
+        profile: name.to_owned(),
+        variables,
+        last: Mutex::new(first),
+    })))
 }
 
-fn variable(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
+fn variable(variables: &Variables, name: &str) -> Option<String> {
+    variables.get(name).filter(|value| !value.is_empty()).cloned()
 }
 
-fn read(name: &str) -> Result<Profile, String> {
+fn read(name: &str, variables: &Variables) -> Result<Profile, String> {
     let mut profile = Profile::new();
     for (file, overridden_by) in
         [("config", "AWS_CONFIG_FILE"), ("credentials", "AWS_SHARED_CREDENTIALS_FILE")]
     {
         let in_home = || Some(std::env::home_dir()?.join(".aws").join(file));
-        let Some(path) = variable(overridden_by).map(PathBuf::from).or_else(in_home) else { continue };
+        let Some(path) = variable(variables, overridden_by).map(PathBuf::from).or_else(in_home) else {
+            continue;
+        };
         match std::fs::read_to_string(&path) {
             Ok(text) => profile.extend(parse(&text, name)),
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
@@ -111,6 +118,7 @@ fn keys(profile: &Profile) -> Option<Arc<AwsCredential>> {
 #[derive(Debug)]
 struct RotatingKeys {
     profile: String,
+    variables: Variables,
     /// These are used while the file is being rewritten.
     last: Mutex<Arc<AwsCredential>>,
 }
@@ -124,7 +132,7 @@ impl CredentialProvider for RotatingKeys {
         Self: 'future,
     {
         let mut last = self.last.lock();
-        if let Some(current) = read(&self.profile).ok().as_ref().and_then(keys) {
+        if let Some(current) = read(&self.profile, &self.variables).ok().as_ref().and_then(keys) {
             *last = current;
         }
         Box::pin(future::ready(Ok(Arc::clone(&last))))

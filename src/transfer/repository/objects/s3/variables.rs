@@ -1,0 +1,78 @@
+//! The `AWS_*` variables of this process, and those of the archiver that is installed on this machine.
+
+use crate::system::settings::{self, BACKUP_FILE, REPOSITORY, Variables};
+
+/// The variables of each set make sense only together, so they all come from one place.
+const SETS: [&[&str]; 3] = [
+    &[
+        "AWS_ACCESS_KEY_ID",
+        "AWS_SECRET_ACCESS_KEY",
+        "AWS_SESSION_TOKEN",
+        "AWS_PROFILE",
+        "AWS_DEFAULT_PROFILE",
+        "AWS_WEB_IDENTITY_TOKEN_FILE",
+    ],
+    &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"],
+    &["AWS_REGION", "AWS_DEFAULT_REGION"],
+];
+
+/// Returns the variables that apply to `bucket`.
+pub(super) fn load(bucket: &str) -> Variables {
+    let mut own = Variables::new();
+    for (name, value) in std::env::vars_os() {
+        if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) {
+            own.insert(name.to_owned(), value.to_string_lossy().into_owned());
+        }
+    }
+    let Some(path) = settings::find(BACKUP_FILE) else { return own };
+    match settings::read(&path) {
+        Ok(installed) => merge(own, installed, bucket),
+        Err(error) => {
+            // The service may not read the file, but gets its variables from systemd.
+            if own.is_empty() && std::env::var_os(REPOSITORY).is_none() {
+                log::warn!(
+                    "cannot read {}: {error}; to use its settings, run this command with sudo",
+                    path.display()
+                );
+            }
+            own
+        }
+    }
+}
+
+fn merge(own: Variables, mut installed: Variables, bucket: &str) -> Variables {
+    let location = installed.get(REPOSITORY).and_then(|location| location.strip_prefix("s3://"));
+    if location.is_some_and(|location| location.split('/').next() != Some(bucket)) {
+        return own;
+    }
+    installed.retain(|name, _| name.starts_with("AWS_"));
+    for set in SETS {
+        if set.iter().any(|name| own.contains_key(*name)) {
+            installed.retain(|name, _| !set.contains(&name.as_str()));
+        }
+    }
+    installed.extend(own);
+    installed
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn variables(text: &str) -> Variables {
+        let pairs = text.split(' ').filter_map(|pair| pair.split_once('='));
+        pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+
+    #[test]
+    fn installed_variables_fill_the_gaps_for_their_bucket() {
+        let installed = variables("REPOSITORY=s3://cats/a AWS_ACCESS_KEY_ID=k AWS_REGION=r");
+        for (own, bucket, expected) in [
+            ("", "cats", "AWS_ACCESS_KEY_ID=k AWS_REGION=r"),
+            ("AWS_PROFILE=p", "cats", "AWS_PROFILE=p AWS_REGION=r"),
+            ("", "dogs", ""),
+        ] {
+            assert_eq!(merge(variables(own), installed.clone(), bucket), variables(expected));
+        }
+    }
+}
