@@ -1,6 +1,7 @@
 //! The subcommands that inspect and change a cluster.
 
 pub mod activity;
+mod authority;
 pub mod database;
 mod database_table;
 pub mod maintenance;

@@ -1,5 +1,6 @@
 //! `catstore token`: creates and extends token files, and issues certificates from a private CA.
 
+use super::authority::Request;
 use crate::access::Databases;
 use crate::cmd::keys::get;
 use crate::cmd::options::arg_bytes;
@@ -7,17 +8,14 @@ use crate::cmd::terminal::output;
 use crate::encoding::percent::encode;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::tokens::{DATABASES_FIELD, NAME_FIELD, new_token, parse_name};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustix::fs::{FileType, Mode};
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use time::{Duration, OffsetDateTime};
 
-const SECRET_MODE: u32 = 0o600;
-const PUBLIC_MODE: u32 = 0o644;
+pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// Arguments of `catstore token`.
 #[derive(Debug, clap::Args)]
@@ -46,9 +44,16 @@ pub struct Args {
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "new")]
     #[arg(value_parser = parse_host)]
     tls: Vec<String>,
-    /// Add these names to every certificate: a name that all nodes share, or a wildcard such as *.db.example.com
+    /// Add these names to every certificate, now and later: a name that all nodes share, or a wildcard such as *.db.example.com
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tls", value_parser = parse_shared_name)]
     san: Vec<String>,
+    /// Remove names that --san has added. Otherwise, a renewed certificate keeps all its names
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tls", value_parser = parse_shared_name)]
+    drop_san: Vec<String>,
+    /// Replace catstore-ca.key with a new CA, and add that to catstore-ca.pem. Install that file on every node and client
+    /// before the new certificates
+    #[arg(long, requires = "tls")]
+    new_ca: bool,
 }
 
 impl Args {
@@ -65,14 +70,32 @@ impl Args {
         if is_admin && self.db.is_some() {
             return Err(Error::new(ErrorCode::Usage, "--db requires the read or write role"));
         }
+        let request = Request {
+            token_file: &self.file,
+            hosts: &self.tls,
+            added_names: &self.san,
+            dropped_names: &self.drop_san,
+            new_ca: self.new_ca,
+        };
+        // A cluster that has a CA also has its admin token, even if that is not here.
+        let has_cluster = self.new_ca || request.sign_of_ca().is_some();
+        if !self.tls.is_empty() {
+            request.issue()?;
+            if has_cluster {
+                return Ok(());
+            }
+        }
         if !self.file.exists() {
+            if has_cluster && self.role.is_some() {
+                return Err(Error::new(ErrorCode::Usage, format!("{} does not exist", self.file.display()))
+                    .hint("name the cluster's token file as the first argument, or run this command in its directory"));
+            }
             write_file(&self.file, &format!("{}\n", new_token()?), SECRET_MODE, true)?;
         } else if self.role.is_none() && self.tls.is_empty() {
             let detail = format!("{} already exists", self.file.display());
             return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
         }
         let Some(role) = &self.role else {
-            self.tls.iter().try_for_each(|name| issue_certificate(&self.file, name, &self.san))?;
             output::eprint_if_terminal(
                 "pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:",
             );
@@ -126,76 +149,24 @@ fn parse_shared_name(name: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Issues a certificate for `name`, the `shared` names and the loopback address, in the directory of `file`.
-///
-/// If the CA key is missing, a new CA is created and appended to the CA bundle. Certificates from both CAs
-/// are then valid during a rotation.
-fn issue_certificate(file: &Path, name: &str, shared: &[String]) -> Result<()> {
-    let certificate_error =
-        |error| Error::new(ErrorCode::Io, "cannot issue a certificate with catstore-ca.key").cause(error);
-    let [ca_pem, ca_key, pem, key] =
-        ["catstore-ca.pem", "catstore-ca.key", &format!("{name}.pem"), &format!("{name}.key")]
-            .map(|name| file.with_file_name(name));
-    if !ca_key.exists() {
-        let signer = KeyPair::generate().map_err(certificate_error)?;
-        write_file(
-            &ca_pem,
-            &ca_params(&signer).self_signed(&signer).map_err(certificate_error)?.pem(),
-            PUBLIC_MODE,
-            true,
-        )?;
-        write_file(&ca_key, &signer.serialize_pem(), SECRET_MODE, false)?;
-    }
-    let signer =
-        KeyPair::from_pem(&fs::read_to_string(&ca_key).unwrap_or_default()).map_err(certificate_error)?;
-    let params =
-        CertificateParams::new([&[name, "localhost", "127.0.0.1"].map(str::to_owned), shared].concat())
-            .map_err(certificate_error)?;
-    // Apple platforms reject server certificates that are valid for more than 825 days.
-    let mut params = with_validity(params, name, 800);
-    let node_key = KeyPair::generate().map_err(certificate_error)?;
-    params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
-    params.use_authority_key_identifier_extension = true;
-    let certificate =
-        params.signed_by(&node_key, &Issuer::new(ca_params(&signer), signer)).map_err(certificate_error)?;
-    write_file(&key, &node_key.serialize_pem(), SECRET_MODE, false)?;
-    write_file(&pem, &certificate.pem(), PUBLIC_MODE, false)?;
-    let [pem, key, ca] = [&pem, &key, &ca_pem].map(|path| path.display());
-    output::eprint_if_terminal(format!(
-        "on {name}: --advertise {name} --tls-cert {pem} --tls-key {key} --ca {ca}"
-    ));
-    Ok(())
-}
-
-/// Returns the CA's parameters. Its name is derived from its key, so the key alone is enough to issue more
-/// certificates.
-fn ca_params(key: &KeyPair) -> CertificateParams {
-    let name = format!("catstore CA {}", &blake3::hash(key.public_key_raw()).to_hex()[..16]);
-    let mut params = with_validity(CertificateParams::default(), &name, 7300);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
-    params
-}
-
-/// Sets the common name and a validity period of `days` days, starting yesterday to allow for clock skew.
-fn with_validity(mut params: CertificateParams, name: &str, days: i64) -> CertificateParams {
-    params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = OffsetDateTime::now_utc() - Duration::DAY;
-    params.not_after = params.not_before + Duration::days(days);
-    params
-}
-
 /// Writes or appends `lines` to a file and syncs it. An existing file keeps its owner and mode.
-fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
+pub(super) fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
     let lacks_newline = should_append && fs::read(path).is_ok_and(|text| !text.ends_with(b"\n"));
     let lines = if lacks_newline { &format!("\n{lines}") } else { lines };
     let file = OpenOptions::new()
         .write(true)
         .create(true)
         .append(should_append)
-        .truncate(!should_append)
+        .truncate(false)
         .mode(mode)
         .open(path);
-    file.and_then(|mut file| file.write_all(lines.as_bytes()).and(file.sync_all()))
-        .map_err(get::write_error(path))
+    let written = file.and_then(|mut file| {
+        file.write_all(lines.as_bytes())?;
+        // Truncating first would lose the CA's key if the disk is full.
+        if !should_append {
+            file.set_len(lines.len() as u64)?;
+        }
+        file.sync_all()
+    });
+    written.map_err(get::write_error(path))
 }

@@ -5,6 +5,7 @@ mod audit;
 mod authentication;
 mod authorization;
 mod ca_reload;
+mod certificate_renewal;
 mod certificate_validation;
 mod cross_site_requests;
 mod database_tokens;
