@@ -206,10 +206,9 @@ impl ClientArgs {
     /// Like [`ClientArgs::connect_patiently`], but soon gives up on a node that cannot serve yet, and returns its reason.
     pub fn connect_promptly(&self) -> Result<Client> {
         const STARTUP_WAIT: Duration = Duration::from_secs(2);
-        builder(&self.master, &self.token)?
-            .cross_check(PATIENT_CROSS_CHECK)
-            .startup_wait(STARTUP_WAIT)
-            .connect()
+        connect_with(&self.master, &self.token, |builder| {
+            builder.cross_check(PATIENT_CROSS_CHECK).startup_wait(STARTUP_WAIT)
+        })
     }
 }
 
