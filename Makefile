@@ -27,7 +27,7 @@ export CATSTORE_CONFIG_DIR :=
 .PHONY: help setup demo test check deny fix build build-checked install uninstall deb dist \
     simulate torture soak test-many-groups test-overwrite fuzz bench bench-scale bench-report redis-tests clients \
     test-dist test-failovers test-fleet test-helm test-huge-collections test-job-loss test-million-keys test-multi-host test-openapi test-sentinel \
-    test-load-balancer test-cluster-port \
+    test-load-balancer test-cluster-port test-production \
     test-growth test-monitoring test-import test-backup test-upgrade test-web-ui test-bench test-injected-bugs test-random qualify
 
 help:
@@ -67,6 +67,7 @@ help:
 	@echo '  make test-overwrite     Check disk use while OVERWRITE_GIB=$(OVERWRITE_GIB) of data is overwritten five times'
 	@echo '  make test-million-keys  Kill leaders while half of a million keys migrate'
 	@echo '  make test-multi-host    Test a three-host TLS cluster in network namespaces (needs root)'
+	@echo '  make test-production    Follow docs/production.md under systemd (needs root and micromamba)'
 	@echo '  make test-helm          Check the Helm chart, and run its pods in network namespaces (needs root)'
 	@echo '  make test-sentinel      Measure the outage of Sentinel clients, next to Redis (needs root)'
 	@echo '  make test-import        Move in from Redis 7, Redis 8 and Valkey under load (needs micromamba)'
@@ -245,8 +246,12 @@ test-million-keys: setup
 
 test-multi-host: build-checked
 	@scripts/setup multi-host
-	@tests/machines/guide.sh "$(CHECKED_BIN)"
 	@tests/machines/servers.py "$(CHECKED_BIN)"
+
+test-production: build-checked
+	@scripts/setup production
+	@scripts/test-clients install-node
+	@tests/machines/production.py "$(CHECKED_BIN)"
 
 test-helm: build-checked
 	@scripts/setup multi-host
