@@ -288,7 +288,11 @@ impl Follower<'_> {
             None => format!("catching up: {lag}"),
         };
         if is_due {
-            let advice = if is_in_step { "; finish with `catstore import URL --cut-over`" } else { "" };
+            let advice = if is_in_step {
+                format!("; finish with {}", self.source.describe_command("--cut-over"))
+            } else {
+                String::new()
+            };
             (self.import.report)(&format!("{state}{advice}"));
             self.reported = Some((Instant::now(), is_in_step));
         }
