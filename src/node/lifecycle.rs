@@ -13,7 +13,7 @@ use super::config::address::host_of;
 use super::monitoring::health;
 use super::shared::{Event, Exit, spawn_thread};
 use super::start::start;
-use super::storage::Lifecycle;
+use super::storage::{CloseReason, Lifecycle};
 use super::worker::verify;
 use crate::api::Quarantine;
 use crate::backoff::Backoff;
@@ -242,7 +242,7 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
     listener.stop();
     let closing = spawn_thread("close", move || {
         for store in stores {
-            match store.close() {
+            match store.close(CloseReason::Shutdown) {
                 Ok(()) => log::info!("closed the {}", store.kind().as_str()),
                 Err(error) => log::debug!("cannot close the store: {error}"),
             }

@@ -9,7 +9,7 @@ use super::master::recovery::rebuild_topology;
 use super::master::start::{begin_anew, initialize_recovered, join_patiently, serve};
 use super::shared::Shared;
 use super::shared::registration::{is_rejection, union};
-use super::storage::Lifecycle as _;
+use super::storage::{CloseReason, Lifecycle as _};
 use crate::api::Quarantine;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
@@ -73,7 +73,7 @@ pub fn supervise(node: &Node, mut master: Arc<Master>, mut dir: Result<DataDir>)
         master.retire();
         if let Some(reason) = Quarantine::of(&error) {
             master.store.quarantine(reason);
-        } else if let Err(error) = master.store.close() {
+        } else if let Err(error) = master.store.close(CloseReason::Restart) {
             log::debug!("cannot close the master: {error}");
         }
         dir = replace(node, &mut master, is_replaceable);

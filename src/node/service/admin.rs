@@ -14,8 +14,8 @@ use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
 use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
 use crate::node::shared::{SOFTWARE_VERSION, not_leader_error, starting_error};
-use crate::node::storage::Lifecycle;
 use crate::node::storage::bootstrap::read_topology;
+use crate::node::storage::{CloseReason, Lifecycle};
 use crate::node::supervisor::recover_masters;
 use crate::node::worker::{Worker, verify};
 use crate::node::{DirectoryInfo, Node, lifecycle};
@@ -406,7 +406,7 @@ async fn close(node: &Arc<Node>, index: Option<u32>) -> Result<AdminResponse> {
     let node = Arc::clone(node);
     blocking(move || {
         lifecycle::transfer_leadership(&node, &*store, TRANSFER_TIMEOUT);
-        store.close()?;
+        store.close(CloseReason::Request)?;
         log::info!("{message}");
         if let Some(worker) = node.as_worker() {
             worker.heartbeat.wake();

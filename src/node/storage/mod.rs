@@ -35,6 +35,41 @@ pub fn has_current_state<M: StateMachine>(replica: &Replica<M>) -> bool {
     replica.stale_snapshot().is_ok_and(|(_, lag)| lag.is_some_and(|lag| lag <= MAX_CURRENT_LAG_MS))
 }
 
+/// Why a store is closed.
+#[derive(Debug, Clone, Copy)]
+pub enum CloseReason {
+    /// An operator has asked for it, and has to open it again.
+    Request,
+    /// The node opens it again, or replaces it, by itself.
+    Restart,
+    Shutdown,
+}
+
+impl CloseReason {
+    /// Returns what requests fail with meanwhile.
+    fn error(self, kind: NodeKind) -> Error {
+        let role = kind.as_str();
+        match self {
+            CloseReason::Request => {
+                let hint = match kind {
+                    NodeKind::Master => "reopen it with `catstore open --master ADDR`",
+                    NodeKind::Worker => {
+                        "reopen it with `catstore open`, and the name or index that `catstore status` shows"
+                    }
+                };
+                Error::new(ErrorCode::Closed, format!("this {role} is closed")).hint(hint)
+            }
+            CloseReason::Restart => {
+                Error::new(ErrorCode::Starting, format!("this {role} is reopening its data for a recovery"))
+                    .hint("retry in a moment")
+            }
+            CloseReason::Shutdown => {
+                Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node")
+            }
+        }
+    }
+}
+
 /// A data directory and, while it is open, its replica.
 pub struct Store<M: StateMachine> {
     transport: Arc<Transport>,
@@ -73,7 +108,7 @@ pub trait Lifecycle: Send + Sync {
     /// during a concurrent open or close.
     fn open(&self) -> Result<bool>;
     /// Closes the store after finishing the accepted requests. Blocks.
-    fn close(&self) -> Result<()>;
+    fn close(&self, reason: CloseReason) -> Result<()>;
     /// Tries to transfer leadership, blocking for up to `timeout`. Returns `true` if this replica is still the
     /// leader or the store is not open, and `false` otherwise.
     fn transfer_leadership(&self, timeout: Duration) -> bool;
@@ -160,10 +195,16 @@ impl<M: StateMachine> Store<M> {
     /// Closes the store, applies `change` to its data directory, and opens it again. Blocks.
     pub fn reopen(&self, change: impl FnOnce(&mut DataDir) -> Result<()>) -> Result<()> {
         let mut dir = self.dir.lock();
-        self.close_locked(&mut dir)?;
-        if let Some(dir) = &mut *dir {
-            dir.lock_stores()?;
-            change(dir)?;
+        let was_open = dir.is_none();
+        self.close_locked(&mut dir, CloseReason::Restart)?;
+        if let Some(dir) = &mut *dir
+            && let Err(error) = dir.lock_stores().and_then(|()| change(dir))
+        {
+            if was_open {
+                let failure = Error::new(ErrorCode::StorageFailure, "this node cannot reopen its data");
+                self.set(Err(failure.hint("check its log and its disk, and restart it")));
+            }
+            return Err(error);
         }
         self.open_locked(&mut dir, Probation::default()).map(drop)
     }
@@ -195,19 +236,12 @@ impl<M: StateMachine> Store<M> {
         opened.map(|_| true)
     }
 
-    fn close_locked(&self, dir: &mut Option<DataDir>) -> Result<()> {
+    fn close_locked(&self, dir: &mut Option<DataDir>, reason: CloseReason) -> Result<()> {
         if dir.is_some() {
             return Ok(());
         }
         let replica = self.replica()?;
-        let hint = match self.kind() {
-            NodeKind::Master => "reopen it with `catstore open --master ADDR`",
-            NodeKind::Worker => {
-                "reopen it with `catstore open`, and the name or index that `catstore status` shows"
-            }
-        };
-        let closed = Error::new(ErrorCode::Closed, format!("this {} is closed", self.kind().as_str()));
-        self.set(Err(closed.hint(hint)));
+        self.set(Err(reason.error(self.kind())));
         *dir = Some(replica.close().inspect_err(|error| self.set(Err(error.clone())))?);
         Ok(())
     }
@@ -246,9 +280,9 @@ impl<M: StateMachine> Lifecycle for Store<M> {
         self.open_locked(&mut *self.dir.try_lock().ok_or_else(busy)?, Probation::default())
     }
 
-    fn close(&self) -> Result<()> {
+    fn close(&self, reason: CloseReason) -> Result<()> {
         let mut dir = self.dir.lock();
-        self.close_locked(&mut dir)?;
+        self.close_locked(&mut dir, reason)?;
         if let Some(dir) = &mut *dir {
             dir.unlock_stores();
         }
