@@ -6,6 +6,7 @@ use crate::api::{
     AbsenceState, FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine,
     SlotSet, WorkerReport, WorkerStatus,
 };
+use crate::encoding::text::{format_seconds, format_time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Counts the groups that own slots by their state.
@@ -426,8 +427,8 @@ impl Assessment<'_> {
 }
 
 /// Describes the writes that may be lost if worker `index` is promoted. `members` are the current members of
-/// its group.
-pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
+/// its group, and `now` is in Unix milliseconds.
+pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus], now: u64) -> String {
     let Some(promoted) = members.iter().find(|member| member.index == index) else { return String::new() };
     let label = promoted.label();
     if promoted.entry.quarantine.is_some()
@@ -437,19 +438,25 @@ pub fn describe_promotion_loss(index: u32, members: &[WorkerStatus]) -> String {
             "other members have acknowledged writes that {label} lacks; those writes will be lost"
         );
     }
-    let (_, last_index) = last_entry(promoted);
-    let reported = members.iter().filter(|member| member.index != index && last_entry(member).1 > 0);
-    let others = match reported.max_by_key(|member| last_entry(member)) {
-        None => "no other member has reported since this master started".to_owned(),
-        Some(other) => {
-            let age_secs = other.heartbeat_age_ms.unwrap_or_default() / 1000;
-            let (_, other_last_index) = last_entry(other);
-            format!("{} last reported entry {other_last_index}, {age_secs} s ago", other.label())
-        }
+    let last_write = |member: &WorkerStatus| member.report.as_ref()?.last_write_ms;
+    let mut text = describe_last_write(&label, last_write(promoted), now);
+    if let Some(other) = members.iter().max_by_key(|member| last_entry(member))
+        && last_entry(other) > last_entry(promoted)
+        && let Some(time) = last_write(other)
+    {
+        text += &format!("; {} had writes until at least {}", other.label(), format_time(time));
+    }
+    text
+}
+
+/// Says how far the data of the member `label` reaches. Times are in Unix milliseconds.
+pub(super) fn describe_last_write(label: &str, last_write: Option<u64>, now: u64) -> String {
+    let Some(time) = last_write else {
+        return format!("any write that has not reached {label} will be lost");
     };
-    format!(
-        "{label}'s log ends at entry {last_index}; {others}; any writes after entry {last_index} will be lost"
-    )
+    // Its log may hold a few more entries, which it applies once it leads.
+    let age = format_seconds(now.saturating_sub(time) / 1000);
+    format!("{label} has the writes up to {} ({age} ago), and any later ones may be lost", format_time(time))
 }
 
 #[cfg(test)]
@@ -640,15 +647,16 @@ mod tests {
     }
 
     #[test]
-    fn promotion_loss_compares_log_positions() {
-        let mut members = [member(0, "down", 120), member(1, "up", 100), member(2, "up", 90)];
-        members[0].heartbeat_age_ms = Some(42_000);
-        let describe = |members: &[WorkerStatus]| describe_promotion_loss(1, members);
+    fn promotion_loss_is_given_in_times() {
+        let mut members = [member(0, "down", 12), member(1, "up", 10), member(2, "up", 9)];
+        for report in members.iter_mut().filter_map(|member| member.report.as_mut()) {
+            report.last_write_ms = Some(1000 * report.last_index);
+        }
+        let own = "worker 1 has the writes up to 1970-01-01T00:00:10.000Z (42 seconds ago), and any later ones may be lost";
+        assert_eq!(describe_promotion_loss(1, &members[1..], 52_000), own);
         assert_eq!(
-            describe(&members),
-            "worker 1's log ends at entry 100; worker 0 last reported entry 120, 42 s ago; any writes after \
-             entry 100 will be lost"
+            describe_promotion_loss(1, &members, 52_000),
+            format!("{own}; worker 0 had writes until at least 1970-01-01T00:00:12.000Z")
         );
-        assert!(describe(&members[1..2]).contains("no other member has reported"));
     }
 }

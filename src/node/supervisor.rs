@@ -11,6 +11,7 @@ use super::shared::Shared;
 use super::shared::registration::{is_rejection, union};
 use super::storage::{CloseReason, Lifecycle as _};
 use crate::api::Quarantine;
+use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
 use crate::store::data_dir::DataDir;
@@ -42,9 +43,12 @@ pub fn recover_masters(node: &Node, dry_run: bool) -> Result<Vec<String>> {
     std::thread::sleep(RECOVERY_LISTENING_TIME.saturating_sub(node.started_at.elapsed()));
     let others = union(&node.options().peers, &node.shared.founding.recent_contacts());
     let recovered = rebuild_topology(&node.shared.peers, &[node.address().to_owned()], &others)?;
-    recovered.check_survivor(index, group)?;
-    let notes = recovered.notes.clone();
-    if !dry_run {
+    let loss = recovered.assess_survivor(index, group, wall_clock_ms())?;
+    let mut notes = recovered.notes.clone();
+    if dry_run {
+        // Otherwise, the promotion that follows reports it.
+        notes.push(loss);
+    } else {
         let mut pending = node.roles.recovered.lock();
         *pending = Some(recovered);
         node.master()?.retire();

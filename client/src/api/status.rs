@@ -59,6 +59,8 @@ pub struct WorkerReport {
     pub last_index: u64,
     /// The term of the last log entry.
     pub last_term: u64,
+    /// When the last applied entry was written, in Unix milliseconds. `None` if there is none, or the worker is not open.
+    pub last_write_ms: Option<u64>,
     /// The group incarnation that the worker belongs to. 0 means unset and is treated as 1.
     pub incarnation: u64,
     /// Progress of the snapshot that the worker is receiving, or has received since it started.

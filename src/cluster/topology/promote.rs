@@ -300,12 +300,7 @@ impl Topology {
         };
         match health.most_up_to_date(None).filter(|best| health.last_entries[best] > *last_entry) {
             Some(best) => reject(
-                format!(
-                    "{} is more up to date: its log ends at entry {}, {label}'s at entry {}",
-                    self.label(best),
-                    health.last_entries[&best].1,
-                    last_entry.1
-                ),
+                format!("{} has later writes than {label}", self.label(best)),
                 format!("run `catstore promote {} --accept-data-loss`", self.arguments([best])),
             ),
             None => Ok(()),

@@ -26,6 +26,7 @@ use super::{Topology, TopologyReply};
 use crate::api::RemovalReason;
 use crate::api::WorkerReport;
 use crate::cluster::messages::RecoveryReport;
+use crate::cluster::overview::describe_last_write;
 use crate::cluster::planning::{GroupReports, collect_reports, describe_slots, migration_update};
 use crate::encoding::text::pluralize;
 use crate::error::{Error, ErrorCode, Result};
@@ -51,17 +52,24 @@ pub struct RecoveredTopology {
 }
 
 impl RecoveredTopology {
-    /// Fails with [`ErrorCode::Conflict`] if the group of worker `index` needs a promotion, but of another member.
-    pub fn check_survivor(&self, index: u32, group: u32) -> Result<()> {
+    /// Describes what the group of worker `index` loses if it continues from that member. `now` is in Unix milliseconds.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Conflict`] if the group needs a promotion, but of another member.
+    pub fn assess_survivor(&self, index: u32, group: u32, now: u64) -> Result<String> {
         let health = self.topology.group_health(group, self.reports.iter().map(|report| (report, true)));
-        let has_quorum = self.topology.has_majority(group, &health, None);
+        let label = self.topology.label(index);
+        if self.topology.has_majority(group, &health, None) {
+            return Ok(format!("the group of {label} still has a majority"));
+        }
         if let Err(TopologyReply::Rejected { detail, hint }) =
             self.topology.check_promotion(index, group, &health)
-            && !has_quorum
         {
             return Err(hint.into_iter().fold(Error::new(ErrorCode::Conflict, detail), Error::hint));
         }
-        Ok(())
+        let report = self.reports.iter().find(|report| report.index == index);
+        Ok(describe_last_write(&label, report.and_then(|report| report.last_write_ms), now))
     }
 }
 
@@ -119,7 +127,13 @@ pub fn recover(replies: &[RecoveryReport], step: u64) -> Result<RecoveredTopolog
     for master in topology.master_nodes.values_mut() {
         master.removal_reason.get_or_insert(RemovalReason::MasterRecovery);
     }
-    let notes = recovery_notes(&topology, &responded, &reports);
+    let notes = if topology.workers.values().all(|worker| worker.server)
+        && topology.master_nodes.values().all(|master| master.server)
+    {
+        server_notes(&topology, &responded, &reports)
+    } else {
+        recovery_notes(&topology, &responded, &reports)
+    };
     Ok(RecoveredTopology {
         topology,
         notes,
@@ -144,6 +158,32 @@ fn check_slots(topology: &Topology, reports: &BTreeMap<u32, GroupReports>) -> Re
         }
     }
     Ok(())
+}
+
+/// Describes each group of a cluster of servers. A server that runs without its data sends no report.
+fn server_notes(
+    topology: &Topology,
+    responded: &BTreeSet<u32>,
+    reports: &BTreeMap<u32, GroupReports>,
+) -> Vec<String> {
+    let describe = |index: u32| {
+        let label = topology.label(index);
+        if !responded.contains(&index) {
+            return format!("{label} is unreachable or empty");
+        }
+        match topology.workers[&index].quarantine {
+            Some(reason) => format!("{label} is {}", reason.as_str()),
+            None => format!("{label} is up"),
+        }
+    };
+    let mut notes = Vec::new();
+    for group in topology.group_ids().into_iter().filter(|group| !topology.group(*group).dissolved) {
+        let has_leader = reports.get(&group).is_some_and(|report| report.leader.is_some());
+        let state = if has_leader { "is serving" } else { "has no leader" };
+        let members: Vec<String> = topology.members(group).map(describe).collect();
+        notes.push(format!("group {group} {state}: {}", members.join(", ")));
+    }
+    notes
 }
 
 fn recovery_notes(

@@ -342,10 +342,7 @@ fn promotion_restarts_a_group_from_one_replica() {
     let two = group_health(&[0, 1, 2], &[(1, 8), (2, 9)]);
     assert_rejected(promote(&mut topology, 1, &two), "group 0 still has a quorum (members 1, 2)");
     let joint = GroupHealth { outgoing_voters: vec![0], ..two.clone() };
-    assert_rejected(
-        promote(&mut topology, 1, &joint),
-        "worker 2 is more up to date: its log ends at entry 9",
-    );
+    assert_rejected(promote(&mut topology, 1, &joint), "worker 2 has later writes than worker 1");
     let one_closed = GroupHealth { available: vec![1, 2], closed: vec![2], ..survivor.clone() };
     assert_rejected(promote(&mut topology, 1, &one_closed), "catstore open 2");
     let five = GroupHealth { voters: vec![0, 1, 2, 8, 9], ..one_closed };

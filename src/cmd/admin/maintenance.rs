@@ -198,8 +198,10 @@ impl PromoteArgs {
         let incarnation = client.promote(index, true)?.incarnation;
         // Report the data loss from the first reply, because the second request may have been a retry.
         let done = PromoteReply { incarnation, ..plan };
+        let mut has_backup = false;
         progress::poll_until_done(|| {
             let report = client.worker_report(index)?;
+            has_backup = report.archive.is_some();
             // The worker learns of the promotion from its next heartbeat, reopens its store, and then waits
             // for its slot assignment.
             if report.leader.is_some() && Some(report.incarnation) >= incarnation && !report.awaiting_slots {
@@ -208,7 +210,14 @@ impl PromoteArgs {
             let detail = format!("{label} was promoted, but group {} is not available yet", done.group);
             Err(Error::new(ErrorCode::NoQuorum, detail).hint(format!("see the log of {label}")))
         })?;
-        self.print(&done, format!("group {} is available again, with the data of {label}", done.group))
+        self.print(&done, format!("group {} is available again, with the data of {label}", done.group))?;
+        if has_backup {
+            output::eprint_line(
+                "once the archiver has resumed, `catstore restore --list` says whether the backup has later \
+                 writes, and how to bring them back",
+            );
+        }
+        Ok(())
     }
 
     /// Makes the server of worker `index` the only master, if the masters have lost their quorum. Returns the result of
@@ -222,13 +231,15 @@ impl PromoteArgs {
             return Ok(None);
         }
         let notes = client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss })?;
-        output::eprint_line(format!("the cluster has no quorum; this is what {} knows of it:", self.member));
+        output::eprint_line(format!(
+            "the cluster has lost its majority; this is what {} knows of it:",
+            self.member
+        ));
         notes.iter().for_each(|note| output::eprint_line(format!("  - {note}")));
         output::eprint_line(
-            "any server that did not respond must be stopped, not just cut off, or its writes will be lost",
+            "a server that is only cut off must be stopped, or the writes that it accepts will be lost",
         );
         if !self.accept_data_loss {
-            output::eprint_line("acknowledged writes that had not reached that server may be lost");
             return Err(self.nothing_changed());
         }
         let waiting = || {
@@ -254,7 +265,7 @@ impl PromoteArgs {
 
     fn nothing_changed(&self) -> Error {
         Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
-            "restart a lost voter if possible (see `catstore status`), or run `catstore promote {} --accept-data-loss`",
+            "start the other members with their data if you can, which loses nothing, or run `catstore promote {} --accept-data-loss`",
             self.member
         ))
     }
@@ -269,14 +280,14 @@ fn data_loss_warning(view: &ClusterView, plan: &PromoteReply) -> String {
     let PromoteReply { group, index, data_loss, removed, .. } = plan;
     let removals = removed.iter().map(|index| match member::server_name(view, *index) {
         Some(name) => {
-            format!("{name} will join anew, and keep its present data only while its disk has room for both")
+            format!("{name} will rejoin by itself, and keep any old data aside while its disk has room")
         }
         None => format!("worker {index} will be removed permanently"),
     });
     let label = member::label(view, *index);
     let items = data_loss.split("; ").map(str::to_owned).chain(removals);
     let items: String = items.map(|item| format!("\n  - {item}")).collect();
-    format!("group {group} would restart from {label}'s replica, and acknowledged writes may be lost:{items}")
+    format!("if group {group} continues from {label}, acknowledged writes may be lost:{items}")
 }
 
 #[cfg(test)]
@@ -337,14 +348,14 @@ mod tests {
         let plan = PromoteReply {
             group: 0,
             index: 1,
-            data_loss: "its log ends at entry 7; later writes will be lost".into(),
+            data_loss: "it has the writes up to noon; later writes will be lost".into(),
             incarnation: None,
             removed: vec![0, 2],
         };
         assert_eq!(
             data_loss_warning(&ClusterView::default(), &plan),
-            "group 0 would restart from worker 1's replica, and acknowledged writes may be lost:\n  \
-             - its log ends at entry 7\n  \
+            "if group 0 continues from worker 1, acknowledged writes may be lost:\n  \
+             - it has the writes up to noon\n  \
              - later writes will be lost\n  \
              - worker 0 will be removed permanently\n  \
              - worker 2 will be removed permanently"

@@ -21,7 +21,7 @@ use crate::api::{
     Absence, ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Obstacle,
     Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
-use crate::clock::Instant;
+use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::database_status::database_statuses;
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::RegisterRequest;
@@ -431,7 +431,7 @@ impl Master {
             .filter_map(|member| Some((member, topology.workers.get(&member)?)))
             .map(|(member, entry)| worker_status(member, entry, heartbeats.get(&member), silent, &topology))
             .collect();
-        describe_promotion_loss(index, &members)
+        describe_promotion_loss(index, &members, wall_clock_ms())
     }
 
     /// Returns the status of master `index`. `stats` describes the local replica.

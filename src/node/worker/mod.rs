@@ -326,6 +326,7 @@ impl Worker {
             learners: stats.learners,
             last_index: stats.last_index,
             last_term: stats.last_term,
+            last_write_ms: published.map(|state| state.counters.wall_clock()).filter(|time| *time > 0),
             // Reported even while the store is closed, so that the masters know that this replica may have more
             // data when they promote another one.
             incarnation: stats.incarnation.max(self.incarnation()),

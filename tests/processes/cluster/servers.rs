@@ -167,6 +167,8 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
         (status.matches("is waiting to rejoin without its data\n").count() == 2).then_some(status)
     });
     assert!(status.contains("cannot rejoin") && !status.contains("down"), "{status}");
+    let preview = peers.env.run_at(&survivor, &["promote", &survivor.address()]).assert_exit(4).stderr;
+    assert!(preview.contains("has the writes up to 2"), "{preview}");
     promote().assert_exit(0);
     let servers = ready(empty);
     servers[0].assert_value("key", "value");
