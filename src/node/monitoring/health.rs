@@ -87,6 +87,9 @@ fn is_of_use(node: &Node) -> bool {
 #[derive(Default)]
 pub struct Observer {
     useless_since: Option<Instant>,
+    /// Since when the worker has known of no leader, and whether that has become an event.
+    leaderless_since: Option<Instant>,
+    has_lost_majority: bool,
     /// The parts of the replica's statistics that the verdict on its group rests on.
     replication: ReplicaStats,
 }
@@ -122,6 +125,15 @@ impl Observer {
         if role == "leader" && (role, term) != (self.replication.role, self.replication.term) {
             record(&format!("was elected leader of group {}", node.group().unwrap_or_default()));
         }
+        // The masters, which record most events, may have lost their majority too.
+        let is_leaderless = !replication.voters.is_empty()
+            && worker.store.replica().is_ok_and(|replica| replica.leader() == Leader::Unknown);
+        self.leaderless_since = is_leaderless.then(|| self.leaderless_since.unwrap_or_else(Instant::now));
+        let has_lost_majority = self.leaderless_since.is_some_and(|since| since.elapsed() > CUT_OFF_AFTER);
+        if has_lost_majority && !self.has_lost_majority {
+            record(&format!("lost contact with the majority of group {}", node.group().unwrap_or_default()));
+        }
+        self.has_lost_majority = has_lost_majority;
         if is_disk_full && !self.replication.is_disk_full {
             record("has a full disk");
         }

@@ -167,6 +167,9 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
         (status.matches("is waiting to rejoin without its data\n").count() == 2).then_some(status)
     });
     assert!(status.contains("cannot rejoin") && !status.contains("down"), "{status}");
+    wait_until("the loss is an event", || {
+        survivor.get("/events").text().contains("lost contact with the majority of group 0").then_some(())
+    });
     let preview = peers.env.run_at(&survivor, &["promote", &survivor.address()]).assert_exit(4).stderr;
     assert!(preview.contains("has the writes up to 2"), "{preview}");
     promote().assert_exit(0);

@@ -3,7 +3,7 @@
 import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
 import {byId, html, progressBar, setChildren, svg} from './dom.js';
 import {formatNumber, formatSeconds, formatSize, formatTime, plural} from './format.js';
-import {Panel, poll} from './poll.js';
+import {Panel, poll, showMissing} from './poll.js';
 import {databaseName, loadRoutes} from './session.js';
 import {Table} from './table.js';
 
@@ -291,16 +291,17 @@ const eventTable = new Table({
     {title: 'Event', cell: event => event.what},
   ],
   id: event => `${event.time} ${event.who} ${event.what}`,
-  empty: 'Nothing has happened since the nodes started.',
+  empty: 'No events are known. A node forgets its events when it stops.',
   maxRows: MAX_EVENTS,
 });
 
 /** Shows elections, joins and flushes on the overview, unless the token may not see them. */
 export function startEvents(signal) {
-  byId('events').append(eventTable.element);
+  byId('events').append(eventTable.element, html('p', {id: 'events-missing', className: 'warning'}));
   poll(signal, EVENTS_INTERVAL_MS, async () => {
-    const {events} = await requestJson('/events', {signal}).catch(() => ({}));
+    const {events, unreachable = []} = await requestJson('/events', {signal}).catch(() => ({}));
     byId('events').hidden = !events;
     eventTable.show(events ?? []);
+    showMissing('events-missing', unreachable);
   });
 }
