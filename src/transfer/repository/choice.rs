@@ -21,7 +21,10 @@ struct Loss {
 impl Loss {
     fn describe(&self) -> String {
         let TimelineId { group, cause, .. } = self.timeline;
-        format!("group {group} may have lost writes after {}, because {cause}", format_time(self.before))
+        format!(
+            "group {group} may lack writes that were archived before {}, because {cause}",
+            format_time(self.before)
+        )
     }
 }
 
@@ -140,16 +143,20 @@ impl Catalog {
         warnings
     }
 
-    /// Says when and why each timeline began, apart from the first of each group. Oldest first.
+    /// Says when and why each timeline began, apart from the first of each group, and how to get lost writes back.
+    /// Oldest first.
     pub fn events(&self) -> Vec<String> {
+        let losses = self.losses(&SlotSet::all());
         let mut events = Vec::new();
         for (id, timeline) in self.timelines.iter().filter(|(id, _)| id.cause != Cause::Start) {
             let Some(first) = timeline.segments.iter().find(|segment| segment.until > 0) else { continue };
             let time = format_time(first.until);
-            events.push(format!(
-                "{time}: group {} is on timeline {}, because {}",
-                id.group, id.number, id.cause
-            ));
+            let mut event =
+                format!("{time}: group {} is on timeline {}, because {}", id.group, id.number, id.cause);
+            if let Some(loss) = losses.iter().find(|loss| loss.timeline == *id) {
+                event += &format!("\n  it may lack writes that the backup has; {}", self.remedy(loss));
+            }
+            events.push(event);
         }
         events.sort();
         events

@@ -40,11 +40,20 @@ pub(super) enum Cause {
     Promotion,
     Reset,
     Rollback,
+    /// A promotion of a replica that had every entry of the timeline before.
+    Recovery,
 }
 
 impl Cause {
-    const ALL: [Cause; 6] =
-        [Cause::Start, Cause::Gap, Cause::Damage, Cause::Promotion, Cause::Reset, Cause::Rollback];
+    const ALL: [Cause; 7] = [
+        Cause::Start,
+        Cause::Gap,
+        Cause::Damage,
+        Cause::Promotion,
+        Cause::Reset,
+        Cause::Rollback,
+        Cause::Recovery,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -54,13 +63,14 @@ impl Cause {
             Cause::Promotion => "promotion",
             Cause::Reset => "reset",
             Cause::Rollback => "rollback",
+            Cause::Recovery => "recovery",
         }
     }
 
     /// Returns whether the group may lack writes that the timeline before has.
     pub fn loses_writes(self) -> bool {
         match self {
-            Cause::Start | Cause::Gap | Cause::Damage => false,
+            Cause::Start | Cause::Gap | Cause::Damage | Cause::Recovery => false,
             Cause::Promotion | Cause::Reset | Cause::Rollback => true,
         }
     }
@@ -75,6 +85,7 @@ impl fmt::Display for Cause {
             Cause::Promotion => "one of its replicas was promoted",
             Cause::Reset => "it was reset",
             Cause::Rollback => "it was rolled back or copied",
+            Cause::Recovery => "a replica that had every archived write was promoted",
         })
     }
 }

@@ -25,12 +25,30 @@ pub(super) struct LogReader {
     /// time, and so identifies the history.
     pub last: u64,
     fingerprint: Option<u64>,
+    /// The index and the hash of the last entry that is not empty, as the first of a term is.
+    last_write: Option<(u64, u64)>,
     heard_at: Option<Instant>,
 }
 
 impl LogReader {
     pub fn after(incarnation: u64, last: u64, payload: Option<&Blob>) -> LogReader {
-        LogReader { incarnation, last, fingerprint: payload.map(|payload| hash("", payload)), heard_at: None }
+        let fingerprint = payload.map(|payload| hash("", payload));
+        let last_write =
+            payload.filter(|payload| !payload.is_empty()).map(|payload| (last, hash("", payload)));
+        LogReader { incarnation, last, fingerprint, last_write, heard_at: None }
+    }
+
+    /// Returns whether the current incarnation of `group` is known to have every write that was read.
+    pub fn has_survived(&self, client: &Client, group: &GroupView) -> bool {
+        let Some((from, expected)) = self.last_write else { return false };
+        let request = encode(&ArchiveRequest::ReadLog { group: group.group, from });
+        group.members.iter().any(|member| {
+            let page =
+                client.archive_node(&member.address, &request, READ_TIMEOUT).and_then(decode::<LogPage>);
+            let Ok(LogPage { entries: Some(entries), incarnation, .. }) = page else { return false };
+            incarnation == group.incarnation
+                && entries.first().is_some_and(|payload| hash("", payload) == expected)
+        })
     }
 
     pub fn read(&mut self, client: &Client, group: &GroupView) -> Read {
@@ -41,7 +59,10 @@ impl LogReader {
         let mut members =
             Vec::from_iter(if group.members.is_empty() { &group.drained } else { &group.members });
         members.sort_by_key(|member| (Some(member.index) != group.leader, member.alive == Some(false)));
-        let mut outcome = Read::Unavailable(Error::new(ErrorCode::NoQuorum, "the group has no leader"));
+        let mut outcome = Read::Unavailable(Error::new(
+            ErrorCode::NoQuorum,
+            "the group has no leader that the archiver can reach",
+        ));
         for member in members {
             let page = client
                 .archive_node(&member.address, &encode(&request), READ_TIMEOUT)
@@ -61,6 +82,8 @@ impl LogReader {
                     }
                 }
                 Ok(LogPage { entries: None, is_leader: true, .. }) => outcome = Read::Broken(Cause::Gap),
+                // That a follower is down or starting is not why the log cannot be read.
+                Err(error) if error.is_transient() && group.leader != Some(member.index) => {}
                 Err(error) if matches!(outcome, Read::Unavailable(_)) => outcome = Read::Unavailable(error),
                 Ok(_) | Err(_) => {}
             }
@@ -77,6 +100,9 @@ impl LogReader {
             }
         }
         self.heard_at = Some(Instant::now());
+        if let Some(position) = entries.iter().rposition(|payload| !payload.is_empty()) {
+            self.last_write = Some((self.last + 1 + position as u64, hash("", &entries[position])));
+        }
         self.last += entries.len() as u64;
         self.fingerprint = entries.last().map(|payload| hash("", payload)).or(self.fingerprint);
         Read::Entries(entries)

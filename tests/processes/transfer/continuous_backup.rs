@@ -147,7 +147,9 @@ impl Repository<'_> {
 
     fn periods(&self) -> Vec<[i64; 2]> {
         let list = self.restore(&["--list"]).text();
-        let times: Vec<i64> = list.split_whitespace().filter(|word| word.ends_with('Z')).map(parse).collect();
+        let rows = list.lines().filter(|line| line.ends_with('Z'));
+        let times: Vec<i64> =
+            rows.flat_map(str::split_whitespace).filter(|word| word.ends_with('Z')).map(parse).collect();
         times.as_chunks().0.to_vec()
     }
 

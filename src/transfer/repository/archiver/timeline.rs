@@ -62,16 +62,23 @@ impl Follower<'_> {
             return None;
         }
         let send = |action: HoldAction| archiver.persist(subject, || archiver.send(group, action.clone()))?;
-        let hold = match send(HoldAction::Renew)? {
-            hold if hold.is_from_empty && cause == Cause::Start => hold,
-            _ => send(HoldAction::Restart)?,
-        };
+        let mut hold = send(HoldAction::Renew)?;
 
         // A new incarnation may first show as a shorter log, or as a gap.
         let view = archiver.persist(subject, || archiver.view())?;
         let current = view.group(group)?;
         if (1..current.incarnation).contains(&self.reader.incarnation) {
-            cause = if current.promoted.is_some() { Cause::Promotion } else { Cause::Reset };
+            cause = if current.promoted.is_none() {
+                Cause::Reset
+            } else if self.reader.has_survived(archiver.settings.client, current) {
+                Cause::Recovery
+            } else {
+                Cause::Promotion
+            };
+        }
+        // This releases the entry that has just been compared.
+        if !hold.is_from_empty || cause != Cause::Start {
+            hold = send(HoldAction::Restart)?;
         }
         if cause != Cause::Start {
             let after = until.map(|until| format!(" after {}", format_time(until))).unwrap_or_default();

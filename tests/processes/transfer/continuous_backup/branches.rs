@@ -61,6 +61,42 @@ fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
 }
 
 #[test]
+fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
+    for is_behind in [false, true] {
+        let env = TestEnv::new();
+        let master = env.master();
+        let mut voter = env.worker(&master);
+        let mut survivor = env.worker_with(&master, &["--clone", "0"]);
+        let repository = Repository::directory(&env);
+        if is_behind {
+            survivor.stop();
+        }
+        master.put("late", "value");
+        archive(&repository, &master, &[]);
+        if is_behind {
+            voter.kill();
+            survivor.restart();
+        } else {
+            let applied = |node: &Node| node.get("/worker").json()["applied"].as_u64();
+            wait_until("the survivor has everything", || {
+                (applied(&survivor) == applied(&voter)).then_some(())
+            });
+            voter.kill();
+        }
+        wait_until("the survivor is promoted", || {
+            (env.run_at(&master, &["promote", "1", "--accept-data-loss"]).code == 0).then_some(())
+        });
+        archive(&repository, &master, &[]);
+
+        repository.restore(&["--dry-run"]).assert_exit(if is_behind { 4 } else { 0 });
+        if is_behind {
+            follow_advice(&repository, &repository.restore(&["--list"]).text(), 0, &master);
+        }
+        master.assert_value("late", "value");
+    }
+}
+
+#[test]
 fn clone_and_original_get_a_branch_each() {
     let env = TestEnv::new();
     let mut server = env.server(&[]);
