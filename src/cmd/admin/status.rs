@@ -595,10 +595,13 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     } else {
         format!("continuous backup: not restorable yet after {age}")
     };
+    for group in groups.iter().filter(|group| group.has_slots() && group.keys.is_none()) {
+        line += &format!(", but unknown for group {}", group.group);
+    }
     let gaps = archives().flatten().map(|archive| archive.gaps).max().filter(|gaps| *gaps > 0);
     line.extend(gaps.map(|gaps| format!("; it has had {}", text::pluralize(gaps, "gap"))));
     line.extend(
-        (age_ms > STALE_MS)
+        (age_ms > STALE_MS && groups.iter().all(|group| !group.has_slots() || group.leader.is_some()))
             .then_some("; check `catstore backup --follow`, or end it with `catstore backup --end`"),
     );
     if let Some(problem) = archives().flatten().find_map(|archive| archive.problem.as_ref()) {
