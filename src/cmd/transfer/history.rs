@@ -24,6 +24,7 @@ const BAR_WIDTH: u64 = 10;
 const SURROUNDINGS_MS: u64 = 60_000;
 /// How long to look for a cluster that is not needed, because the repository is given.
 const OPTIONAL_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
+const BEFORE_RESTORE_NOTE: &str = "this was before the cluster was restored, so it cannot be undone; a restore with --at brings keys back\n";
 
 /// Arguments of `catstore history`.
 #[derive(Debug, clap::Args)]
@@ -149,6 +150,9 @@ impl Args {
         out += &format!("to look closer:     {}{prefix}\n", self.command("history", &database, &around));
         out +=
             &format!("to see one key:     {} --key KEY\n", self.command("history", &database, &chart.window));
+        if chart.precedes_restore {
+            return out + BEFORE_RESTORE_NOTE;
+        }
         out + &format!("to preview an undo: {}{prefix} --dry-run\n", self.command("undo", &database, &peak))
     }
 
@@ -182,6 +186,9 @@ impl Args {
         out.push('\n');
         out += &text::format_table("TIME\tEVENT\tDETAILS", &[], rows);
 
+        if history.precedes_restore {
+            return out + "\n" + BEFORE_RESTORE_NOTE;
+        }
         let can_be_undone = |revision: &&Revision| revision.effect.is_none_or(Effect::is_requested);
         if let Some(&Revision { time, .. }) = history.revisions.iter().rfind(can_be_undone) {
             let around = self.command(

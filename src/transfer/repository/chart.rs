@@ -68,6 +68,8 @@ impl Bucket {
 pub struct Chart {
     /// In Unix milliseconds.
     pub window: Range<u64>,
+    /// Whether the window is from before the cluster was restored.
+    pub precedes_restore: bool,
     pub step_ms: u64,
     pub buckets: Vec<Bucket>,
     /// The number of keys that groups have flushed at once, by time and database. Their names are unknown, so they count as
@@ -98,6 +100,7 @@ impl Chart {
         let slots = slots_in(database);
         let (catalog, window) = reader.archived_part(from, to, &slots)?;
         let mut chart = Chart::new(window.clone(), database, prefix);
+        chart.precedes_restore = reader.precedes_restore(&catalog);
         for stretch in reader.stretches(&catalog, &window, &slots)? {
             reader.read_events(&stretch, &mut |_, event| {
                 chart.add(event);
@@ -117,6 +120,7 @@ impl Chart {
         Chart {
             buckets: buckets.collect(),
             window,
+            precedes_restore: false,
             step_ms,
             flushes: BTreeMap::new(),
             database,

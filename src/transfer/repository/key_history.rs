@@ -37,6 +37,8 @@ pub struct Revision {
 pub struct KeyHistory {
     /// In Unix milliseconds.
     pub window: Range<u64>,
+    /// Whether the window is from before the cluster was restored.
+    pub precedes_restore: bool,
     /// Oldest first.
     pub revisions: Vec<Revision>,
     /// The number of earlier revisions in the window.
@@ -89,7 +91,7 @@ pub fn read(reader: Reader<'_>, key: &[u8], from: Option<u64>, to: Option<u64>) 
     }
     // A flush does not change a key that is absent.
     revisions.retain(|revision| revision.effect.is_some() || !revision.details.is_empty());
-    Ok(KeyHistory { window, revisions, omitted })
+    Ok(KeyHistory { window, precedes_restore: reader.precedes_restore(&catalog), revisions, omitted })
 }
 
 fn find_revisions(

@@ -101,6 +101,12 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns whether `catalog` is of the cluster that this one was restored from, whose writes cannot be undone.
+    pub(super) fn precedes_restore(&self, catalog: &Catalog) -> bool {
+        let both = self.client.zip(catalog.cluster.as_ref());
+        both.is_some_and(|(client, cluster)| client.cached_view().cluster != *cluster)
+    }
+
     pub(super) fn chain_reader(self, catalog: &'a Catalog) -> ChainReader<'a> {
         ChainReader { objects: self.objects, catalog, progress: self.progress, report: self.report }
     }
