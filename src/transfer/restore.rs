@@ -167,8 +167,8 @@ pub struct Writer<'a> {
     pub library_policy: RestorePolicy,
     /// Is called with the contents of an archive, or of each group in a repository, before they are written.
     pub arrange: &'a dyn Fn(&Contents) -> Result<()>,
-    /// Is called for each key that the cluster rejects.
-    pub reject: fn(&Rejection),
+    /// Is called with a description of each key or library that the cluster rejects, and the reason.
+    pub reject: fn(&str, &str),
 }
 
 /// The value whose fragments a [`Sink`] is receiving.
@@ -236,8 +236,7 @@ impl<'a> Sink<'a> {
                 }
                 if let Some(reason) = libraries::apply(loader.client, owner, edit(*library_policy), None)? {
                     counts.rejected += 1;
-                    let rejection = Rejection { key: format!("the libraries of {owner}").into(), reason };
-                    self.bar.suspend(|| reject(&rejection));
+                    self.bar.suspend(|| reject(&format!("the libraries of {owner}"), &reason));
                 }
             }
         }
@@ -320,20 +319,26 @@ impl<'a> Sink<'a> {
         let detail = match restored.written {
             done if done < sent => format!("at least {done} of the first {sent} keys were restored"),
             0 => "no keys were restored".to_owned(),
-            1 => format!("1 key was restored: {}", text::escape(&last)),
-            _ => format!("{sent} keys were restored, up to {}", text::escape(&last)),
+            1 => format!("1 key was restored: {}", describe_key(&last)),
+            _ => format!("{sent} keys were restored, up to {}", describe_key(&last)),
         };
         let hint = error.hint_text().map(|hint| format!("{detail}; {hint}")).unwrap_or(detail);
         Err(error.hint(hint))
     }
 }
 
+/// Returns how messages refer to a key in its stored form.
+fn describe_key(key: &[u8]) -> String {
+    let (database, name) = split_database(key);
+    format!("\"{}\" in database {database}", text::excerpt(name))
+}
+
 impl Writer<'_> {
     /// Reports the keys that have been rejected since the last call, and returns their number.
     fn report_rejections(&mut self, bar: &ProgressBar) -> u64 {
         let rejections = std::mem::take(&mut self.loader.rejections);
-        for rejection in &rejections {
-            bar.suspend(|| (self.reject)(rejection));
+        for Rejection { key, reason } in &rejections {
+            bar.suspend(|| (self.reject)(&describe_key(key), reason));
         }
         rejections.len() as u64
     }

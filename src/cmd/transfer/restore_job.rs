@@ -14,7 +14,7 @@ use crate::kv::types::function::{Edit, RestorePolicy};
 use crate::transfer::destination::Contents;
 use crate::transfer::groups::{self, Attempt};
 use crate::transfer::libraries;
-use crate::transfer::loader::{Loader, Rejection};
+use crate::transfer::loader::Loader;
 use crate::transfer::overlap::{Consent, Overlap, OverlapFinder};
 use crate::transfer::restore::{Action, Outline, RestoreOptions, Restored, Sink, Source, Writer};
 use std::collections::BTreeMap;
@@ -319,6 +319,6 @@ fn create_database(client: &Client, name: &str) -> Result<u8> {
     Ok(issued.number)
 }
 
-fn report_rejection(Rejection { key, reason }: &Rejection) {
-    output::eprint_line(format!("cannot restore \"{}\": {reason}", text::excerpt(key)));
+fn report_rejection(subject: &str, reason: &str) {
+    output::eprint_line(format!("cannot restore {subject}: {reason}"));
 }

@@ -148,7 +148,10 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
     corrupt[offset + 9] ^= 1;
     let stderr =
         env.run_with_input(&server, &["restore", "--into", "copy/", "--yes"], &corrupt).assert_exit(5).stderr;
-    assert!(stderr.contains("b does not match its checksum; 1 key was restored: copy/a"), "{stderr}");
+    assert!(
+        stderr.contains("b does not match its checksum; 1 key was restored: \"copy/a\" in database 0"),
+        "{stderr}"
+    );
     assert_eq!((server.value("copy/a"), server.value("copy/b")), (Some(b"value of a".to_vec()), None));
     let stderr = env.run_with_input(&server, &["restore"], &intact[..offset + 512]).assert_exit(5).stderr;
     assert!(stderr.contains("the archive is corrupt: it is truncated"), "{stderr}");
