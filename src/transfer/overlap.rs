@@ -28,6 +28,11 @@ impl Overlap {
         !self.keys.is_empty()
     }
 
+    /// Returns the number of keys of `database` that would be replaced.
+    pub fn keys_in(&self, database: u8) -> u64 {
+        self.keys.get(&database).map_or(0, |(count, _)| *count)
+    }
+
     pub fn has_libraries(&self) -> bool {
         !self.libraries.is_empty()
     }

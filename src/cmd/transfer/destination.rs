@@ -169,14 +169,24 @@ impl<'a> Destination<'a> {
         concerns
     }
 
-    /// Warns of the limits that these bytes may exceed, and fails if one of their databases is being dropped.
-    pub fn check_sizes(&self, sizes: &BTreeMap<u8, u64>, operator: &Operator) -> Result<()> {
+    /// Warns of the limits that these bytes may exceed, and fails if one of their databases is being dropped. `overlap`
+    /// has the keys that they replace, if those have been looked up.
+    pub fn check_sizes(
+        &self,
+        sizes: &BTreeMap<u8, u64>,
+        overlap: Option<&Overlap>,
+        operator: &Operator,
+    ) -> Result<()> {
         for (&number, &bytes) in sizes {
             if self.settings.of(number).policy.dropping {
                 return Err(Error::new(ErrorCode::Conflict, format!("database {number} is being dropped"))
                     .hint(format!("`catstore database drop {number}` waits for that")));
             }
-            let excess = check_limit(number, bytes.saturating_add(self.bytes_of(number)), &self.settings);
+            let kept = self.bytes_kept(number, overlap.map_or(0, |overlap| overlap.keys_in(number)));
+            let mut excess = check_limit(number, bytes.saturating_add(kept), &self.settings);
+            if overlap.is_none() && kept > 0 {
+                excess = excess.map(|warning| format!("if none of these keys exists yet, {warning}"));
+            }
             operator.warn(excess.as_slice());
         }
         Ok(())
@@ -207,12 +217,13 @@ impl<'a> Destination<'a> {
         })
     }
 
-    fn bytes_of(&self, number: u8) -> u64 {
-        self.databases
-            .iter()
-            .find(|database| database.number == number)
-            .and_then(|database| database.bytes)
-            .unwrap_or(0)
+    /// Estimates the size of a database without `replaced` of its keys.
+    fn bytes_kept(&self, number: u8, replaced: u64) -> u64 {
+        let database = self.databases.iter().find(|database| database.number == number);
+        let Some((bytes, keys)) = database.and_then(|database| database.bytes.zip(database.keys)) else {
+            return 0;
+        };
+        bytes.saturating_sub(bytes.div_ceil(keys.max(1)).saturating_mul(replaced))
     }
 
     pub fn are_empty(&self, databases: Databases) -> bool {

@@ -271,7 +271,7 @@ impl Prepare for Args {
 
     fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent> {
         let destination = Destination::inspect(client)?;
-        destination.check_sizes(&contents.sizes, &self.operator)?;
+        destination.check_sizes(&contents.sizes, None, &self.operator)?;
         let unnamed = SavedDatabases::default();
         let source = self.into_db.is_none().then_some(&unnamed);
         let mut concerns = destination.find_mismatches(contents.sizes.keys().copied(), source);
@@ -287,7 +287,7 @@ impl Prepare for Args {
         let destination = Destination::inspect(client)?;
         // A live import has only now learned the sizes.
         if self.follow {
-            destination.check_sizes(&contents.sizes, &self.operator)?;
+            destination.check_sizes(&contents.sizes, None, &self.operator)?;
             let shortage =
                 destination.check_room(contents.sizes.keys().copied(), contents.sizes.values().sum());
             self.operator.warn(shortage.as_slice());

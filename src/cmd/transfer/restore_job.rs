@@ -100,7 +100,7 @@ impl<'a> Job<'a> {
             let (counted, found) = sink.finish(read)?;
             overlap = found;
             if self.new_database.is_none() {
-                destination.check_sizes(&counted.sizes, self.operator)?;
+                destination.check_sizes(&counted.sizes, may_replace.then_some(&overlap), self.operator)?;
             }
             concerns.extend(self.find_mismatches(&destination, counted.sizes.keys().copied()));
             concerns.extend(destination.check_room(self.targets(), counted.sizes.values().sum()));
@@ -257,7 +257,7 @@ impl<'a> Job<'a> {
         let sizes: BTreeMap<u8, u64> =
             selected.map(|(number, bytes)| (into_database.unwrap_or(*number), *bytes)).collect();
         if plan.preview.is_none() {
-            destination.check_sizes(&sizes, self.operator)?;
+            destination.check_sizes(&sizes, None, self.operator)?;
             self.operator.warn(&self.find_mismatches(&destination, sizes.keys().copied()));
         }
         for &number in sizes.keys() {
