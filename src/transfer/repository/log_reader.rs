@@ -41,14 +41,17 @@ impl LogReader {
     /// Returns whether the current incarnation of `group` is known to have every write that was read.
     pub fn has_survived(&self, client: &Client, group: &GroupView) -> bool {
         let Some((from, expected)) = self.last_write else { return false };
-        let request = encode(&ArchiveRequest::ReadLog { group: group.group, from });
-        group.members.iter().any(|member| {
-            let page =
-                client.archive_node(&member.address, &request, READ_TIMEOUT).and_then(decode::<LogPage>);
-            let Ok(LogPage { entries: Some(entries), incarnation, .. }) = page else { return false };
-            incarnation == group.incarnation
-                && entries.first().is_some_and(|payload| hash("", payload) == expected)
+        read_pages(client, group, from).any(|page| {
+            let first = page.entries.iter().flatten().next();
+            page.incarnation == group.incarnation
+                && first.is_some_and(|payload| hash("", payload) == expected)
         })
+    }
+
+    /// Returns whether a member has begun an incarnation that neither this reader nor the view `group` knows of.
+    pub fn is_view_behind(&self, client: &Client, group: &GroupView) -> bool {
+        group.incarnation == self.incarnation
+            && read_pages(client, group, self.last + 1).any(|page| page.incarnation > group.incarnation)
     }
 
     pub fn read(&mut self, client: &Client, group: &GroupView) -> Read {
@@ -107,6 +110,14 @@ impl LogReader {
         self.fingerprint = entries.last().map(|payload| hash("", payload)).or(self.fingerprint);
         Read::Entries(entries)
     }
+}
+
+/// Asks one member after another for its log from the entry `from`, and skips those that fail.
+fn read_pages(client: &Client, group: &GroupView, from: u64) -> impl Iterator<Item = LogPage> {
+    let request = encode(&ArchiveRequest::ReadLog { group: group.group, from });
+    group.members.iter().filter_map(move |member| {
+        client.archive_node(&member.address, &request, READ_TIMEOUT).and_then(decode::<LogPage>).ok()
+    })
 }
 
 pub(super) fn encode(request: &ArchiveRequest) -> Vec<u8> {

@@ -1,7 +1,8 @@
 //! Decides where the follower of a group starts.
 
-use super::Progress;
 use super::follower::Follower;
+use super::{POLL_INTERVAL, Progress};
+use crate::backoff::Backoff;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
 use crate::error::ErrorCode;
@@ -10,6 +11,10 @@ use crate::transfer::repository::catalog::Catalog;
 use crate::transfer::repository::format::{Base, Cause, SegmentContents};
 use crate::transfer::repository::log_reader::LogReader;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long the other nodes may take to learn that a group has a new incarnation.
+const VIEW_DELAY: Duration = Duration::from_secs(10);
 
 impl Follower<'_> {
     /// Continues the last timeline of the group, and returns whether there is one that can be continued.
@@ -65,7 +70,11 @@ impl Follower<'_> {
         let mut hold = send(HoldAction::Renew)?;
 
         // A new incarnation may first show as a shorter log, or as a gap.
-        let view = archiver.persist(subject, || archiver.view())?;
+        let mut view = archiver.persist(subject, || archiver.view())?;
+        let mut backoff = Backoff::up_to(POLL_INTERVAL).within(VIEW_DELAY);
+        while self.reader.is_view_behind(archiver.settings.client, view.group(group)?) && backoff.sleep() {
+            view = archiver.persist(subject, || archiver.view())?;
+        }
         let current = view.group(group)?;
         if (1..current.incarnation).contains(&self.reader.incarnation) {
             cause = if current.promoted.is_none() {
