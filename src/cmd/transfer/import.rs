@@ -271,7 +271,7 @@ impl Prepare for Args {
 
     fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent> {
         let destination = Destination::inspect(client)?;
-        destination.check_sizes(&contents.sizes, None, &self.operator)?;
+        destination.check_sizes(&contents.sizes, overlap.has_keys().then_some(overlap), &self.operator)?;
         let unnamed = SavedDatabases::default();
         let source = self.into_db.is_none().then_some(&unnamed);
         let mut concerns = destination.find_mismatches(contents.sizes.keys().copied(), source);
