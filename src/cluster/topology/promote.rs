@@ -42,7 +42,7 @@ pub struct GroupHealth {
     pub available: Vec<u32>,
     /// The available members that are closed. Their log positions are unknown.
     pub closed: Vec<u32>,
-    /// The available members that have never held a replica.
+    /// The members that are running without any data.
     pub empty: Vec<u32>,
     /// The term and index of the last log entry of each live, open member that holds a replica.
     pub last_entries: BTreeMap<u32, (u64, u64)>,
@@ -199,6 +199,17 @@ impl Topology {
                         ),
                     );
                 }
+                None if request.server_group.is_some() => {
+                    self.check_closed(health)?;
+                    return reject(
+                        format!("no running member of group {group} has its data"),
+                        format!(
+                            "start one that has it; if there is none, restart {label} with --accept-data-loss \
+                             (CATSTORE_ACCEPT_DATA_LOSS=true) to reset the group, which loses ALL of its keys, and \
+                             then restore a backup"
+                        ),
+                    );
+                }
                 Some(survivor) => format!("run `catstore promote {survivor}`, then use --clone {survivor}"),
                 None => "add --accept-data-loss to reset the group, which loses ALL of its keys".into(),
             };
@@ -221,12 +232,15 @@ impl Topology {
                     self.arguments(may_return)
                 ),
                 format!(
-                    "start them, or wait until they have been down for {} s (the masters' --dead-after)",
+                    "start them (a server may be empty), or wait until they have been down for {} s (the masters' --dead-after)",
                     self.settings.dead_after_ms / 1000
                 ),
             );
         }
-        let note = format!("group {group} was reset: all of its previous keys are lost");
+        let note = format!(
+            "group {group} was reset: all of its previous keys are lost; with a continuous backup, \
+             `catstore restore --list` says how to bring them back"
+        );
         Ok(GroupAssignment { resets_group: true, note: Some(note), ..assignment })
     }
 
