@@ -1,5 +1,5 @@
 //! Asks the servers that send no heartbeats whether they are running, so that the status can tell those that wait from
-//! those that are down. No decision rests on the answers.
+//! those that are down. The reset of a group also need not wait for a member that runs without its data.
 
 use super::Master;
 use crate::api::{Absence, AbsenceState, NodeEntry};

@@ -18,8 +18,8 @@ use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{
-    Absence, ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, Obstacle,
-    Quarantine, RemovalReason, WorkerReport, WorkerStatus,
+    Absence, AbsenceState, ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry,
+    NodeEntry, Obstacle, Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::database_status::database_statuses;
@@ -278,6 +278,13 @@ impl Master {
 
     fn group_health(&self, group: u32) -> GroupHealth {
         self.topology().group_health(group, reports_of(&self.heartbeats()))
+    }
+
+    /// Returns the workers whose servers are running, but have lost their data directories.
+    fn wiped_servers(&self) -> Vec<u32> {
+        let absences = self.absences.lock();
+        let wiped = absences.iter().filter(|(_, absence)| absence.state == AbsenceState::Waiting);
+        wiped.map(|(index, _)| *index).collect()
     }
 
     fn group_reports(&self) -> BTreeMap<u32, GroupReports> {

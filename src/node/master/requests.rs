@@ -127,7 +127,8 @@ pub async fn register(
         TopologyCommand::RegisterMaster { request, alive }
     } else {
         let lost = topology.replaced_worker(&request).and_then(|lost| topology.workers.get(&lost));
-        let health = lost.map_or_else(GroupHealth::default, |lost| master.group_health(lost.group));
+        let mut health = lost.map_or_else(GroupHealth::default, |lost| master.group_health(lost.group));
+        health.empty.extend(master.wiped_servers().into_iter().filter(|index| !alive.contains(index)));
         // A member that has not reported yet is not necessarily lost.
         let is_silent = |index| !alive.contains(&index) && Some(index) != departed;
         if lost.is_some_and(|lost| topology.members(lost.group).any(is_silent)) {

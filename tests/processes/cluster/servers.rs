@@ -181,6 +181,30 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
 }
 
 #[test]
+fn one_server_resets_a_group_whose_members_all_run_without_data() {
+    let env = TestEnv::new();
+    let ports = [free_port(), free_port(), free_port()];
+    let list = ports.map(|port| port.to_string()).join(",");
+    let spec = |port, args: &[&str]| env.node_spec("server", port, &[&["--peers", &list], args].concat());
+    let [first, _second, _third] = ready(ports.map(|port| spec(port, &[]).launch()));
+    let mut lost = ready([(); 3].map(|()| spec(free_port(), &["--group", "b"]).launch()));
+    wait_until("the slots are balanced", || {
+        (slot_counts(first.port) == (vec![(0, 8192), (3, 8192)], 0)).then_some(())
+    });
+    lost.iter_mut().for_each(wipe);
+    wait_until("the loss is known", || {
+        let status = first.get("/master").json();
+        (3..6).all(|index| status["workers"][index]["alive"] == false).then_some(())
+    });
+
+    let resetting = spec(lost[0].port, &["--group", "b", "--accept-data-loss"]).launch();
+    resetting.wait_for_log("may return");
+    let waiting = lost[1].spec.launch();
+    waiting.wait_for_log("CATSTORE_ACCEPT_DATA_LOSS=true");
+    let _servers = ready([resetting, waiting, lost[2].spec.launch()]);
+}
+
+#[test]
 fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
     let peers = Peers::new();
     let _first_group = peers.start();
