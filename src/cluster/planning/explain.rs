@@ -168,6 +168,7 @@ impl Draft<'_> {
             let is_empty = self.groups[&group].load <= (bytes / 100).min(NEGLIGIBLE_BYTES);
             let is_explained = self.refusals.contains_key(&Goal::Fill(group))
                 || self.pin(largest) == Some(group)
+                || self.whole_databases(group).iter().any(|database| self.pin(*database) == Some(group))
                 || self.topology.migration_of(group).is_some();
             if !is_empty || is_explained || self.whole_databases(group).contains(&largest) {
                 continue;
