@@ -215,13 +215,15 @@ fn explain_missing_slots(shared: &Shared, group: u32, index: u32) {
     let missing = view.group(group).map_or(0, |group| voters.saturating_sub(group.members.len()));
     if missing > 0 && view.slots.count(group) == 0 {
         let master = view.masters.first().map_or("ADDR", String::as_str);
-        let command = match &shared.options.server_group {
-            Some(name) => format!("catstore server --group {name}"),
-            None => format!("catstore worker PORT --master {master} --clone {index}"),
+        let advice = match &shared.options.server_group {
+            Some(name) => format!("start {missing} more of the servers of group {name}"),
+            None => format!(
+                "add {missing} more with `catstore worker PORT --master {master} --clone {index}`, or run \
+                 `catstore rebalance --accept-fewer-copies`"
+            ),
         };
         log::info!(
-            "group {group} receives no slots until it has {voters} voters like the existing groups; add \
-             {missing} more with `{command}`, or run `catstore rebalance --accept-fewer-copies`"
+            "group {group} receives no slots until it has {voters} voters like the existing groups; {advice}"
         );
     }
 }
