@@ -148,12 +148,13 @@ class Reader:
         return [command for command in self.recommended if command.startswith(start)][-1]
 
     def end_section(self):
-        ignored = [message for command, message in self.recommended.items() if command not in self.succeeded]
+        # A message may also just name a subcommand, as in "until `catstore restore` has completed".
+        followed = self.succeeded | {" ".join(command.split()[:2]) for command in self.succeeded}
+        ignored = [message for command, message in self.recommended.items() if command not in followed]
         assert not ignored, "\n".join(["these recommendations were not followed:", *ignored])
         for command in self.recommended:
             print(f"ok: followed the recommendation `{command}`")
         self.recommended.clear()
-        self.succeeded.clear()
         self.output = ""
 
 
@@ -317,9 +318,10 @@ class Year:
         assert groups["pages"] != groups["jobs"], groups
 
     def upgrade(self):
-        # The service must cope with a key that was copied carelessly.
-        self.beta.run("chown root:root /etc/catstore/beta.key; chmod 600 /etc/catstore/beta.key")
         with self.unnoticed():
+            # The service must cope with a key that was copied carelessly.
+            self.beta.run("systemctl stop catstore; cd /etc/catstore; chown root:root beta.key; chmod 600 beta.key")
+            self.beta.run("systemctl start catstore; catstore status --wait")
             yield
         for host in self.servers:
             host.run("test /proc/$(systemctl show --value -p MainPID catstore)/exe -ef /usr/bin/catstore")
@@ -352,6 +354,15 @@ class Year:
 
     def a_lost_disk(self):
         assert not (alerts := self.prometheus('ALERTS{alertstate="firing"}')), alerts
+        self.gamma.run("systemctl stop catstore")
+        wait_until("gamma is missed", lambda: "gamma is down" in self.alpha.run("catstore status"))
+        self.reader.type(self.alpha, "sudo catstore status")
+        self.reader.type(self.gamma, "sudo " + self.reader.advice("systemctl start"))
+        self.gamma.run("catstore status --wait")
+        # New connections go to gamma, the first address of the shared name.
+        self.application.deploy(*self.urls)
+        self.application.wait_until_working()
+
         self.gamma.cut_power()
         alert = 'ALERTS{alertname="CatstoreNodeDown", alertstate="firing", instance="gamma:3000"}'
         wait_until("the alert fires", lambda: self.prometheus(alert) or time.sleep(1), 180)
