@@ -42,6 +42,10 @@ impl Node {
                 return Err(self.public_starting_error(ErrorCode::Starting));
             }
             let found = self.shared.database_tokens.log_in(token);
+            if found.is_none() {
+                // The restore may bring the token back.
+                self.check_restored()?;
+            }
             return Ok(found.map(|(caller, name, in_use)| (caller, login(name, Some(in_use)))));
         }
         Ok(match &self.options().tokens {
