@@ -1,4 +1,4 @@
-# Load the image of a release, or build one from the Dockerfile, and push it to your own registry.
+# Build the image from the Dockerfile, and push it to your own registry.
 image:
   repository: catstore
   tag: "" # Defaults to the chart's appVersion.
