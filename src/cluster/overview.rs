@@ -83,8 +83,7 @@ pub fn group_status(
         // The server was first started alone. So may the others have been.
         state = GroupState::Degraded;
         fault_tolerance = format!(
-            "degraded: not all servers in --peers have joined; start them with empty data directories and the same \
-             token file; {fault_tolerance}"
+            "degraded: not all servers in --peers have joined; start them, or see their logs; {fault_tolerance}"
         );
     }
     GroupStatus {
