@@ -104,8 +104,8 @@ impl HoldCommand {
             HoldAction::Inherit { .. } if old.restorable.is_some() => Some(old),
             HoldAction::Inherit { repository, session } => {
                 let problem = format!(
-                    "there has been no backup since the restore; run `catstore backup --follow {}`, or \
-                     `catstore backup --end` if this is a drill",
+                    "there has been no backup since the restore; start the service catstore-backup, or run \
+                     `catstore backup --follow {}`, or `catstore backup --end` if this is a drill",
                     shell_quote(&repository)
                 );
                 Some(ArchiveHold {

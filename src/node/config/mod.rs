@@ -203,7 +203,7 @@ impl NodeOptions {
                 self.host
             ),
         )
-        .hint("add --token-file FILE (create one with `catstore token`), or --insecure"))
+        .hint("add --token-file FILE (CATSTORE_TOKEN_FILE), which `catstore token` creates, or --insecure"))
     }
 
     /// Returns the names to accept in `Host` headers, in addition to localhost and IP literals.
