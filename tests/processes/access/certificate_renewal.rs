@@ -16,6 +16,9 @@ fn has_shared_names(env: &TestEnv, file: &str) -> bool {
 
 #[test]
 fn shared_names_stay_until_they_are_dropped() {
+    if !catstore_harness::has_program("openssl") {
+        return;
+    }
     let env = TestEnv::new();
     env.run(&words("token --tls alpha --san cats,10.0.0.9")).assert_exit(0);
     let key = env.path("cwd/alpha.key");
@@ -33,6 +36,9 @@ fn shared_names_stay_until_they_are_dropped() {
 
 #[test]
 fn new_ca_needs_a_flag() {
+    if !catstore_harness::has_program("openssl") {
+        return;
+    }
     let env = TestEnv::new();
     env.run(&words("token --tls alpha --san cats,10.0.0.9")).assert_exit(0);
     for name in ["cwd/catstore-ca.key", "cwd/catstore-token"] {
