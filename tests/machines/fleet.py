@@ -102,7 +102,11 @@ class Fleet:
             is_balanced = all(group["slots"] == 16384 // len(status["groups"]) for group in status["groups"])
             return members == len(status["masters"]) == len(servers) and is_balanced and not status["migrations"]
 
-        wait_until("the status is green", is_settled)
+        try:
+            wait_until("the status is green", is_settled)
+        except TimeoutError:
+            print(self.rig.run(servers, "status")[1], *(server.report() for server in servers), sep="\n", flush=True)
+            raise
 
     def expect_writes(self, limit=None):
         """Waits until every group accepts writes, on average within `limit` seconds each."""
