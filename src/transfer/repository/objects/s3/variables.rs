@@ -1,7 +1,9 @@
 //! The `AWS_*` variables of this process, and those of the archiver that is installed on this machine.
 
 use crate::system::settings::{self, BACKUP_FILE, REPOSITORY, Variables};
+use std::collections::BTreeSet;
 
+const ENDPOINTS: &[&str] = &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 /// The variables of each set make sense only together, so they all come from one place.
 const SETS: [&[&str]; 3] = [
     &[
@@ -12,7 +14,7 @@ const SETS: [&[&str]; 3] = [
         "AWS_DEFAULT_PROFILE",
         "AWS_WEB_IDENTITY_TOKEN_FILE",
     ],
-    &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"],
+    ENDPOINTS,
     &["AWS_REGION", "AWS_DEFAULT_REGION"],
 ];
 
@@ -41,8 +43,12 @@ pub(super) fn load(bucket: &str) -> Variables {
 }
 
 fn merge(own: Variables, mut installed: Variables, bucket: &str) -> Variables {
-    let location = installed.get(REPOSITORY).and_then(|location| location.strip_prefix("s3://"));
-    if location.is_some_and(|location| location.split('/').next() != Some(bucket)) {
+    let root = format!("s3://{bucket}/");
+    if installed.get(REPOSITORY).is_some_and(|location| !format!("{location}/").starts_with(&root)) {
+        return own;
+    }
+    // A bucket of the same name at another endpoint is another bucket.
+    if !endpoints(&own).is_subset(&endpoints(&installed)) {
         return own;
     }
     installed.retain(|name, _| name.starts_with("AWS_"));
@@ -53,6 +59,10 @@ fn merge(own: Variables, mut installed: Variables, bucket: &str) -> Variables {
     }
     installed.extend(own);
     installed
+}
+
+fn endpoints(variables: &Variables) -> BTreeSet<&str> {
+    ENDPOINTS.iter().filter_map(|name| variables.get(*name)).map(|url| url.trim_end_matches('/')).collect()
 }
 
 #[cfg(test)]
@@ -71,8 +81,11 @@ mod tests {
             ("", "cats", "AWS_ACCESS_KEY_ID=k AWS_REGION=r"),
             ("AWS_PROFILE=p", "cats", "AWS_PROFILE=p AWS_REGION=r"),
             ("", "dogs", ""),
+            ("", "cat", ""),
+            ("AWS_ENDPOINT_URL=e", "cats", "AWS_ENDPOINT_URL=e"),
         ] {
             assert_eq!(merge(variables(own), installed.clone(), bucket), variables(expected));
         }
+        assert!(merge(variables(""), variables("REPOSITORY=/cats AWS_ACCESS_KEY_ID=k"), "cats").is_empty());
     }
 }
