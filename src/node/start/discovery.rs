@@ -1,5 +1,6 @@
 //! How a node finds its own name, and then its cluster. All functions block.
 
+use super::name::known_members;
 use crate::api::is_name_of;
 use crate::cluster::founding::{Answer, DirectoryState, errors_in, members};
 use crate::cluster::topology::Topology;
@@ -236,18 +237,25 @@ fn check_replaceable(shared: &Shared, name: &str, known: &[String], masters: &[S
 }
 
 /// Fails if the peers belong to another cluster than this node. Returns whether one of them has confirmed the cluster.
-/// `known` are the addresses of the members that the node remembers.
+/// `cached` is the topology that the node remembers.
 ///
 /// A server waits while most nodes reject it. Either it has no quorum, or they are another cluster that it cannot ask.
-pub fn check_peers_agree(shared: &Shared, own_cluster: &str, known: &[String]) -> Result<bool> {
-    let node_count = union(known, &shared.options.peers).len();
+pub fn check_peers_agree(shared: &Shared, own_cluster: &str, cached: &Topology) -> Result<bool> {
+    let known = known_members(cached);
+    // The machine of a former member may have another use by now.
+    let has_left = |address: &String| {
+        !known.contains(address) && cached.workers.values().any(|entry| entry.address == *address)
+    };
+    let node_count = union(&known, &shared.options.peers).len();
     let mut waiter = Waiter::new(shared);
     loop {
         let answers = ask(shared, &shared.options.peers);
-        let mut refusals = errors_in(&answers);
+        let mut current = answers.clone();
+        current.retain(|(address, _)| !has_left(address));
+        let mut refusals = errors_in(&current);
         refusals.retain(|error| is_refusal(error));
         if !shared.is_server() || 2 * refusals.len() <= node_count {
-            return check_answers(shared, own_cluster, known, answers);
+            return check_answers(shared, own_cluster, &known, answers);
         }
         waiter.wait(Wait::for_peers("this server needs its peers", &refusals))?;
     }

@@ -59,7 +59,7 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     let known = known_members(&cached);
     let mut is_confirmed = true;
     if let Some(cluster) = &cluster {
-        is_confirmed = check_peers_agree(shared, cluster, &known)?;
+        is_confirmed = check_peers_agree(shared, cluster, &cached)?;
         if let Some(record) = &record
             && let Some(dir) = directories.main()
         {
