@@ -1,7 +1,7 @@
 //! Parsing of node addresses.
 
 use crate::error::{Error, ErrorCode, Result};
-use std::net::Ipv6Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// The port of an address that names none.
 pub const DEFAULT_PORT: u16 = 3000;
@@ -28,9 +28,11 @@ pub const DEFAULT_PORT: u16 = 3000;
 pub fn parse_address(text: &str) -> Result<String> {
     let rest = text.trim().trim_start_matches("http://").trim_end_matches('/');
     let default_port = DEFAULT_PORT.to_string();
+    // A mistyped number must not pass for a host: the resolver would read 10.0.3 as 10.0.0.3.
+    let is_numeric = rest.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
     let (host, digits) = match rest.rsplit_once(':') {
         Some(parts) if !rest.ends_with(']') => parts,
-        None if rest.bytes().all(|byte| byte.is_ascii_digit()) => ("127.0.0.1", rest),
+        None if is_numeric && rest.parse::<Ipv4Addr>().is_err() => ("127.0.0.1", rest),
         _ => (rest, default_port.as_str()),
     };
     let is_name = !host.is_empty() && host.bytes().all(|b| b.is_ascii_alphanumeric() || b".-_".contains(&b));
@@ -76,6 +78,7 @@ mod tests {
             "box:65536",
             "0",
             "70000",
+            "10.0.3",
             ":3000",
             "::1:3000",
             "[x]:1",
