@@ -92,7 +92,11 @@ impl Request<'_> {
             names.extend(LOOPBACK.map(str::to_owned));
             names.extend_from_slice(&shared);
             names.extend(self.names_of(host)?);
-            let names = self.tidy(names);
+            let mut names = self.tidy(names);
+            // The name that the others drop may be this host's own.
+            if names.first() != Some(host) {
+                names.insert(0, host.clone());
+            }
             summary.push(format!("{host}.pem and {host}.key are valid for {}", names.join(", ")));
             files.extend(self.sign(host, names, &issuer)?);
         }
