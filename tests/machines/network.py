@@ -25,13 +25,16 @@ def sh(*command, **options):
 def wait_until(description, condition, timeout=WAIT_TIMEOUT):
     """Polls until `condition` returns a true value, and returns that value. An `OSError` counts as false."""
     deadline, error = time.monotonic() + timeout, None
+    pause = 0.05
     while time.monotonic() < deadline:
         try:
             if result := condition():
                 return result
         except OSError as raised:
             error = raised
-        time.sleep(0.05)
+        # A poll may cost a server several TLS handshakes, which would keep a starved one from recovering.
+        time.sleep(pause)
+        pause = min(1.05 * pause, 1)
     raise TimeoutError(f"timed out waiting until {description}") from error
 
 
