@@ -264,9 +264,17 @@ impl ClientBuilder {
         }
         let deadline = Instant::now() + client.timeout / 3;
         let backoff = Backoff::up_to(STARTUP_POLL_INTERVAL).within(startup_wait.min(client.timeout / 3));
-        // The last attempt also needs time for a reply, or a starting node would be reported as absent.
-        let discover =
-            || client.discover_routes(deadline.max(Instant::now() + STARTUP_POLL_INTERVAL), cross_check);
+        let mut last_reply: Option<Error> = None;
+        let discover = || {
+            let until = deadline.max(Instant::now() + STARTUP_POLL_INTERVAL);
+            let Err(error) = client.discover_routes(until, cross_check) else { return Ok(()) };
+            // The last attempt may have too little time for a reply, which does not make a waiting node absent.
+            if error.code() == ErrorCode::Unreachable && Instant::now() >= deadline {
+                return Err(last_reply.clone().unwrap_or(error));
+            }
+            last_reply = Some(error.clone());
+            Err(error)
+        };
         backoff.retry(|error| error.code().is_unavailable(), discover)?;
         Ok(client)
     }
