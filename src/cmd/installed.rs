@@ -20,6 +20,8 @@ pub struct InstalledCluster {
     addresses: Vec<String>,
     /// Its other addresses, which may not work from this machine.
     aliases: Vec<String>,
+    /// Whether the file sets up a server. The package is also installed for its client alone.
+    has_server: bool,
 }
 
 impl InstalledCluster {
@@ -61,12 +63,12 @@ impl InstalledCluster {
         }
 
         let peers = list("CATSTORE_PEERS", port)?;
+        let has_server = !peers.is_empty();
         let mut addresses = list("CATSTORE_MASTER", DEFAULT_PORT)?;
         if addresses.is_empty() {
             addresses.push(aliases[0].clone());
             addresses.extend(peers.iter().filter(|peer| **peer != aliases[0]).cloned());
-        } else if peers.is_empty() {
-            // This may be a machine without a server.
+        } else if !has_server {
             aliases.clear();
         }
         aliases.extend(peers);
@@ -74,7 +76,7 @@ impl InstalledCluster {
         // A service runs in the root directory.
         let file = |name: &str| variables.get(name).map(|path| Path::new("/").join(path));
         let auth = AuthArgs { token_file: file("CATSTORE_TOKEN_FILE"), ca: file("CATSTORE_CA") };
-        Ok(InstalledCluster { path: path.to_owned(), auth, addresses, aliases })
+        Ok(InstalledCluster { path: path.to_owned(), auth, addresses, aliases, has_server })
     }
 
     /// Connects to the `named` addresses, or to this cluster if there are none. `given` overrides its credentials.
@@ -127,8 +129,14 @@ impl InstalledCluster {
         if error.code() != ErrorCode::Unreachable || error.hint_text().is_none() {
             return error;
         }
+        if !self.has_server {
+            return error.hint(format!(
+                "run this command on a server, or name one with --master ADDR; to make this machine a server, set CATSTORE_PEERS in {}",
+                self.path.display()
+            ));
+        }
         error.hint(format!(
-            "see why with `journalctl -u catstore`, start the server with `sudo systemctl start catstore`, or check {}",
+            "see why with `sudo journalctl -u catstore`, start the server with `sudo systemctl start catstore`, or check {}",
             self.path.display()
         ))
     }
