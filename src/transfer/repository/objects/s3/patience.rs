@@ -5,6 +5,7 @@
 use crate::backoff::Backoff;
 use crate::encoding::text::sanitize;
 use crate::error::{Error, ErrorCode};
+use crate::system::settings::{self, BACKUP_FILE};
 use crate::transfer::repository::objects::{STOP_GRACE, root_cause};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -185,6 +186,15 @@ impl Patience {
         if failure.cause == Cause::Credentials && self.has_fixed_keys {
             return Error::new(ErrorCode::Unauthorized, detail)
                 .hint("renew the keys in the AWS_* variables, or use AWS_PROFILE or a role, whose keys can be rotated");
+        }
+        // `sudo` drops the variables of the shell, so a packaged server needs them in the file.
+        if failure.cause == Cause::Credentials
+            && let Some(path) = settings::find(BACKUP_FILE)
+        {
+            return Error::new(ErrorCode::Io, detail).hint(format!(
+                "run this command on the machine that makes the backup, or set the AWS_* variables in {}",
+                path.display()
+            ));
         }
         Error::new(ErrorCode::Io, detail).hint("check the bucket and the AWS_* variables")
     }
