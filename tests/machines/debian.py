@@ -117,7 +117,7 @@ class Terminal:
         options = ["-F", "none", "-i", IMAGE / "home/reader/.ssh/id_ed25519", "-o", "UserKnownHostsFile=/dev/null"]
         options += ["-o", f"GlobalKnownHostsFile={IMAGE}/etc/ssh/ssh_known_hosts"]
         shell = "stty -echo -onlcr; TERM=dumb PAGER=cat PS1='<exit $?>' PS2= exec bash --norc --noediting"
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "bufsize": 0}
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "bufsize": 0}
         self.ssh = subprocess.Popen(["ssh", "-qtt", *options, f"reader@{host}", shell], **pipes)
         self.received = bytearray()
         threading.Thread(target=self.receive, daemon=True).start()

@@ -3,6 +3,7 @@
 
 Meanwhile, an application uses a queue and a cache. Each section has a method of `Year`, which causes the accident that
 the section answers, and checks its outcome. Every command that catstore recommends on the way must be run, and succeed.
+Like those of the page, it is run with sudo.
 
 Stand-ins: /etc/hosts for DNS, SeaweedFS for S3, and memory for disks. Prometheus is installed beforehand, and has no
 Alertmanager. The package of the upgrade has the same binary; `make test-upgrade` mixes versions.
@@ -61,13 +62,24 @@ def start_bucket(site, binary):
     sh(binary, "token", "--tls", machine.name, cwd=machine.home)
     options = ["-s3", "-s3.port=443", f"-s3.cert.file={machine.name}.pem", f"-s3.key.file={machine.name}.key"]
     options += ["-dir=.", f"-ip={machine.ip}", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-s3.port.iceberg=0"]
-    machine.start(ROOT / "target/seaweedfs/bin/weed", "server", *options, env=env)
+    # SeaweedFS leaves sockets with fixed names in /tmp, so it gets its own, which may hide the program.
+    private = 'exec 3<"$0"; mount -t tmpfs none /tmp; exec /proc/self/fd/3 "$@"'
+    machine.start("sh", "-ec", private, ROOT / "target/seaweedfs/bin/weed", "server", *options, env=env)
     ca = machine.home / "catstore-ca.pem"
     curl = ["curl", "-fi", "-XPUT", "--cacert", ca, "--aws-sigv4", "aws:amz:us-east-1:s3"]
     curl += ["-u", "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**env)]
     curl += ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", f"https://{machine.name}/backups"]
     wait_until("the bucket exists", lambda: sh(*curl))
     return ca.read_text()
+
+
+def share_name(hosts):
+    """Makes `cats` resolve to `hosts`, in one write that does not shorten the file."""
+    with open("/etc/hosts", "r+") as file:
+        old = file.read()
+        new = re.sub(r".* cats\n", "", old) + "".join(f"{host.machine.ip} cats\n" for host in hosts)
+        file.seek(0)
+        file.write(new.ljust(len(old), "\n"))
 
 
 class Application:
@@ -259,15 +271,15 @@ class Year:
             waiting = self.redis("ZCARD", "bull:jobs:delayed")[0]
             for host in hosts:
                 host.cut_power()
-        print(f"note: by design, this can lose the last writes, so no job was added for {quiet:.1f} s; {waiting} wait")
+        print(f"note: by design, this can lose the last writes, so no job was added for {quiet:.1f} s before it")
+        print(f"note: {waiting} delayed jobs were waiting")
         self.replace_disks(hosts)
         self.application.wait_for("error")
 
     def install(self):
         self.servers += map(self.add_host, ["alpha", "beta", "gamma"])
         self.alpha, self.beta, self.gamma = self.servers
-        with open("/etc/hosts", "a") as names:
-            names.writelines(f"{host.machine.ip} cats\n" for host in reversed(self.servers))
+        share_name(self.servers)
         yield
         assert "tolerates 1 failure among 3 voters" in self.reader.output
         self.check_settings()
@@ -359,10 +371,12 @@ class Year:
         self.reader.type(self.alpha, "sudo catstore status")
         self.reader.type(self.gamma, "sudo " + self.reader.advice("systemctl start"))
         self.gamma.run("catstore status --wait")
-        # New connections go to gamma, the first address of the shared name.
+
+        # The machine that fails is the one that the application is connected to.
+        share_name([self.gamma])
         self.application.deploy(*self.urls)
         self.application.wait_until_working()
-
+        share_name([self.alpha, self.beta, self.gamma])
         self.gamma.cut_power()
         alert = 'ALERTS{alertname="CatstoreNodeDown", alertstate="firing", instance="gamma:3000"}'
         wait_until("the alert fires", lambda: self.prometheus(alert) or time.sleep(1), 180)
@@ -384,6 +398,14 @@ class Year:
         self.check_settings()
         self.wait_until_archived()
         self.wait_until_scraped()
+
+        # Until the service has resumed, the status also offers two alternatives to it.
+        self.reader.type(self.alpha, "sudo systemctl stop catstore-backup")
+        self.reader.type(self.alpha, "sudo catstore backup --end")
+        by_hand = "catstore backup --follow s3://backups/catstore"
+        Terminal(self.alpha.name).type(f"sudo {by_hand}")
+        self.wait_until_archived()
+        self.reader.succeeded.add(by_hand)
 
     def check_jobs(self):
         with self.application.adding_no_jobs():

@@ -16,7 +16,7 @@ const connect = (url) => new Redis(url, { maxRetriesPerRequest: null, socketTime
 async function repeat(step) {
   for (let number = 0; ; number++) {
     await step(number).catch(report);
-    await sleep(100);
+    await sleep(200);
   }
 }
 
