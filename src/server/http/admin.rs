@@ -142,15 +142,12 @@ pub fn live() -> HttpResponse {
     respond::text("ok".to_owned())
 }
 
-/// Handles `GET /readyz`. Like [`health`], but gives only the kind of a failure, because the caller may have no token.
+/// Handles `GET /readyz`. Like [`health`], but names only the kind of a wait to start, because the caller may have no token.
 pub fn ready(call: &Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
     let checked = call.node.check_health().and_then(|()| connection.check_client_permits());
     match checked.map_err(|error| error.code()) {
         Ok(()) => Ok(live()),
         Err(ErrorCode::Starting) => Err(call.node.public_starting_error(ErrorCode::NotReady)),
-        Err(code) => {
-            Err(Error::new(ErrorCode::NotReady, format!("this node is not ready ({})", code.as_str()))
-                .hint("`catstore status` gives the details"))
-        }
+        Err(_) => Err(Error::new(ErrorCode::NotReady, "not ready").hint("`catstore status` says why")),
     }
 }
