@@ -41,6 +41,10 @@ fn info(redis: &mut Redis, field: &str) -> u64 {
     text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':')).unwrap().parse().unwrap()
 }
 
+fn may_block(command: &str) -> bool {
+    ["BL", "BR", "BZ", "XREAD"].iter().any(|prefix| command.starts_with(prefix))
+}
+
 /// Sends random commands until `stop` is set. Returns how many increments of the key `count` were acknowledged.
 fn write_randomly(port: u16, stop: &AtomicBool) -> i64 {
     let mut rng = Rng::from_env();
@@ -50,10 +54,13 @@ fn write_randomly(port: u16, stop: &AtomicBool) -> i64 {
         let mut pipeline = generate_pipeline(&mut rng);
         // A `BITFIELD` whose operations all fail pads its string, but the source does not tell its replicas.
         pipeline.retain(|command| !command.iter().any(|argument| argument == "FAIL"));
-        random
-            .send(&pipeline.iter().flat_map(|command| encode_command(command)).collect::<Vec<_>>())
-            .unwrap();
-        pipeline.iter().for_each(|_| drop(random.read().unwrap()));
+        // Valkey 9.1.0 can leave the rest of a long pipeline unanswered after a command has blocked.
+        for part in pipeline.split_inclusive(|command| may_block(&command[0])) {
+            random
+                .send(&part.iter().flat_map(|command| encode_command(command)).collect::<Vec<_>>())
+                .unwrap();
+            part.iter().for_each(|_| drop(random.read().unwrap()));
+        }
         count += i64::from(matches!(counter.query("INCR count").unwrap(), Value::Integer(_)));
         std::thread::sleep(Duration::from_millis(1));
     }
