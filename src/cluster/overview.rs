@@ -54,7 +54,7 @@ pub fn group_status(
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
     let leader_report = reports(true).find(|report| Some(report.index) == leader);
     let expected_members = match leader_report {
-        Some(report) if group.promoted.is_some() => report.peers.max(members.len()),
+        Some(report) if group.incarnation > 1 => report.peers.max(members.len()),
         _ => members.len(),
     };
     let assessment = Assessment {
@@ -191,7 +191,7 @@ struct Assessment<'a> {
     voters: &'a [u32],
     outgoing_voters: &'a [u32],
     leader: Option<&'a WorkerReport>,
-    /// A server that was promoted is still missing its peers.
+    /// After a promotion or a reset, this includes the peers that have yet to rejoin.
     expected_members: usize,
 }
 
@@ -518,6 +518,22 @@ mod tests {
             [state(Some(0)), state(None)],
             [(GroupState::Degraded, true), (GroupState::Unavailable, false)]
         );
+    }
+
+    #[test]
+    fn promoted_or_reset_group_is_degraded_until_its_peers_rejoin() {
+        let mut workers = [member(0, "up", 5), member(1, "down", 5), member(2, "down", 5)];
+        let report = workers[0].report.as_mut().unwrap();
+        report.role = "leader".into();
+        report.leader = Some(0);
+        report.incarnation = 2;
+        report.peers = 3;
+        for promoted in [Some(0), None] {
+            let members = vec![MemberView::default()];
+            let group = GroupView { members, incarnation: 2, promoted, ..GroupView::default() };
+            let status = group_status(&group, &SlotSet::all(), None, &workers);
+            assert_eq!(status.state, GroupState::Degraded, "{}", status.fault_tolerance);
+        }
     }
 
     #[test]
