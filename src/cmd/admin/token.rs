@@ -108,6 +108,12 @@ impl Args {
         let line = format!("{role} {}{}{databases}{name}\n", new_token()?, prefix.unwrap_or_default());
         // Prepare the destination first, so that a failure does not leave an unused token in the token file.
         match &self.output {
+            Some(path) if path.exists() => {
+                let detail = format!("{} exists, so no token was created", path.display());
+                return Err(
+                    Error::new(ErrorCode::Io, detail).hint("keep using it, or choose another --output")
+                );
+            }
             Some(path) => {
                 let created = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
                 created.map_err(get::write_error(path))?;
