@@ -356,7 +356,8 @@ struct SingleServer<'a> {
 
 impl<'a> SingleServer<'a> {
     fn of(status: &'a MasterStatus) -> Option<SingleServer<'a>> {
-        let ([master], [group]) = (&status.masters[..], &status.groups[..]) else { return None };
+        let [master] = status.masters.as_slice() else { return None };
+        let [group] = status.groups.as_slice() else { return None };
         let server = server_of(status, master)?;
         let is_alone = group.members == [server.index] && group.voters.len() <= 1 && !status.forming;
         is_alone.then_some(SingleServer { server, group })
