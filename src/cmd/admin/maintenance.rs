@@ -2,7 +2,7 @@
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
 use super::{member, status};
-use crate::api::{ClusterView, GroupState, Problem, PromoteReply, RecoverRequest};
+use crate::api::{ClusterView, GroupState, MasterStatus, Problem, PromoteReply, RecoverRequest};
 use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
@@ -224,10 +224,11 @@ impl PromoteArgs {
     /// the command if its group needs nothing more.
     fn recover_masters(&self, client: &Client, index: u32) -> Result<Option<PromoteReply>> {
         let led_status = || status::fetch(client).ok().filter(|status| status.leader.is_some());
-        if Backoff::up_to(progress::POLL_INTERVAL)
+        // A leader without a majority steps down during this wait. If it stays, only this client is cut off.
+        let has_quorum = Backoff::up_to(progress::POLL_INTERVAL)
             .within(ELECTION_TIMEOUT)
-            .wait_for(|| led_status().is_some())
-        {
+            .wait_for(|| led_status().is_some_and(|status| is_majority_open(&status)));
+        if has_quorum || led_status().is_some() {
             return Ok(None);
         }
         let notes = client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss })?;
@@ -273,6 +274,13 @@ impl PromoteArgs {
     fn print(&self, reply: &PromoteReply, line: String) -> Result<()> {
         if self.json { output::write_json(reply) } else { output::write((line + "\n").as_bytes()) }
     }
+}
+
+/// Returns whether most of the masters that vote have told this client that they are open.
+fn is_majority_open(status: &MasterStatus) -> bool {
+    let voters = status.masters.iter().filter(|master| status.voters.contains(&master.index));
+    let open = voters.filter(|master| master.state.as_deref() == Some("open"));
+    2 * open.count() > status.voters.len()
 }
 
 /// Lists the consequences of a promotion, one per line.

@@ -322,6 +322,8 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
             // Another master has taken over the address.
             Some(Ok(reply)) if reply.index.is_some_and(|index| index != master.index) => "unreachable",
             Some(Ok(reply)) => {
+                // Others still name a leader for a while after it has stepped down.
+                master.leader &= is_leader(reply);
                 master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
                 master.software_version = Some(reply.software_version.clone());
                 reply.state.as_str()

@@ -181,6 +181,20 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
 }
 
 #[test]
+fn leader_of_the_masters_is_promoted_before_it_notices_the_loss_of_its_majority() {
+    let peers = Peers::new();
+    let mut servers = peers.start();
+    // Its master does not vote, and is the last to learn that the leader has stepped down.
+    let _bystander = peers.spec(free_port(), &["--group", "b"]).spawn();
+    servers.sort_by_cached_key(|server| server.get("/master").json()["role"] != "leader");
+    servers[1..].iter_mut().for_each(Node::kill);
+
+    let survivor = &servers[0];
+    peers.env.run_at(survivor, &["promote", &survivor.address(), "--accept-data-loss"]).assert_exit(0);
+    survivor.put("key", "value");
+}
+
+#[test]
 fn one_server_resets_a_group_whose_members_all_run_without_data() {
     let env = TestEnv::new();
     let ports = [free_port(), free_port(), free_port()];
