@@ -79,8 +79,8 @@ help:
 	@echo '  make test-bench         Check that the benchmarks run'
 	@echo
 	@echo 'Benchmarks:'
-	@echo '  make bench              Compare with Redis, Valkey, Kvrocks and etcd, and update docs/performance.md'
-	@echo '                          (about 70 minutes); SECTIONS=... selects sections, QUICK=1 is a smoke test'
+	@echo '  make bench              Compare with Redis, Valkey, Kvrocks and etcd, and update docs/performance.md;'
+	@echo '                          SECTIONS=... selects sections, QUICK=1 is a smoke test'
 	@echo '  make bench-scale        Add results for 30 million keys and 8 groups'
 	@echo '  make bench-report       Rewrite the chapters of docs/performance.md that have results in target/bench'
 
