@@ -15,6 +15,8 @@ use std::time::Duration;
 
 /// Masters that have no leader for this long are not merely electing one.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long after its leader has stepped down a master may still claim a quorum, and so prevent a recovery.
+const STALE_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovered master may take to hear from the workers.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -231,7 +233,10 @@ impl PromoteArgs {
         if has_quorum || led_status().is_some() {
             return Ok(None);
         }
-        let notes = client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss })?;
+        let recover = || client.recover_masters(index, RecoverRequest { dry_run: !self.accept_data_loss });
+        let notes = Backoff::up_to(progress::POLL_INTERVAL)
+            .within(STALE_QUORUM_TIMEOUT)
+            .retry(|error: &Error| error.code() == ErrorCode::Conflict, recover)?;
         output::eprint_line(format!(
             "the cluster has lost its majority; this is what {} knows of it:",
             self.member
