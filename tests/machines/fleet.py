@@ -490,8 +490,12 @@ class Fleet:
                     for server in self.random.sample(others, self.random.randint(1, 2)):
                         pauses.enter_context(server.paused())
                     time.sleep(self.random.uniform(0.1, 5))
-                if probes.failing_for() > FAILURE_DETECTION_TIME and self.run("status", "--check")[0] == 0:
-                    assert probes.failing_for() < FAILURE_DETECTION_TIME, f"the status hides {probes.errors[-1]}"
+                # After a recovery, the status can be green before the first slow request has succeeded.
+                wait_until(
+                    "requests succeed, or the status says that they fail",
+                    lambda: probes.failing_for() < FAILURE_DETECTION_TIME or self.run("status", "--check")[0] != 0,
+                    FAILURE_DETECTION_TIME,
+                )
 
     @step
     def cut_link(self):
