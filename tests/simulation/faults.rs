@@ -265,7 +265,8 @@ impl World {
     }
 
     /// Cuts all but one follower off from the leader until they start an election. Then kills and immediately
-    /// restarts the remaining follower while the leader cannot reach it.
+    /// restarts the remaining follower. The leader is cut off from it as soon as its probation ends, usually before the
+    /// first heartbeat, so only the promise that it makes at its start protects the lease.
     fn restart_follower_quickly(&mut self, group: u32) {
         let Some((leader, membership)) = self.workers.leader_membership(group) else { return };
         let others: Vec<u64> = membership.voters.into_iter().filter(|id| *id != leader).collect();
@@ -275,7 +276,7 @@ impl World {
         }
         let others = self.endpoints(group);
         // Stop writes and let messages in flight arrive, so that the isolated members do not fall behind.
-        self.pause_writes(self.sys.now + 3200 * MS);
+        self.pause_writes(self.sys.now + 4 * SECOND);
         let cut_off = others.clone();
         self.sys.after(600 * MS, move |world| {
             let until = world.sys.now + 5 * SECOND;
@@ -285,21 +286,29 @@ impl World {
         });
         let restart_delay = self.sys.between(1700, 3200) * MS;
         self.sys.after(restart_delay, move |world| {
-            world.pause_writes(0);
             if !world.sys.faults_enabled
                 || world.workers.leader_membership(group).is_none_or(|(current, _)| current != leader)
             {
                 return;
             }
-            world.start_burst(leader);
-            let until = world.sys.now + world.sys.between(900, 2500) * MS;
-            world.sys.net.isolate(Endpoint::Worker(leader), &others, until);
             let delay = world.sys.between(1, 60) * MS;
             if let Some(node) = world.workers.0.get_mut(&follower) {
                 world.sys.count("follower restarted quickly");
                 node.stop(&mut world.sys, StopKind::Kill);
                 at::<Instrumented>(&mut world.sys, follower, delay, |node, sys| node.start(sys));
             }
+            let deadline = world.sys.now + SECOND;
+            world.triggers.push(Box::new(move |world| {
+                let restarted = world.workers.process(follower);
+                if restarted.is_none_or(|(_, process)| process.member.is_on_probation()) {
+                    return world.sys.now > deadline;
+                }
+                world.pause_writes(0);
+                world.start_burst(leader);
+                let until = world.sys.now + world.sys.between(900, 2500) * MS;
+                world.sys.net.isolate(Endpoint::Worker(leader), &others, until);
+                true
+            }));
         });
     }
 

@@ -182,7 +182,6 @@ fn every_injected_bug_is_detected() {
         }
         // For the rarest bugs, start at a seed that detected them before.
         let first = match bug {
-            Bug::VoteAfterRestart => 7365,
             Bug::SendBeforeTerm => 54,
             Bug::HalfJoint => 520,
             _ => 0,
