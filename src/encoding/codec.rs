@@ -1,7 +1,8 @@
 //! The binary encoding of log entries and node-to-node messages: `postcard`, with zero-copy byte strings.
 
 use bytes::Bytes;
-use serde::de::{DeserializeOwned, Error, Visitor};
+use serde::de::value::SeqAccessDeserializer;
+use serde::de::{DeserializeOwned, Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
 use std::cell::RefCell;
@@ -115,7 +116,7 @@ impl<'de> Deserialize<'de> for Blob {
 
 struct BlobVisitor;
 
-impl Visitor<'_> for BlobVisitor {
+impl<'de> Visitor<'de> for BlobVisitor {
     type Value = Blob;
 
     fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -127,6 +128,12 @@ impl Visitor<'_> for BlobVisitor {
             Some(start) => Blob(source.slice(start..start + bytes.len())),
             None => Blob(Bytes::copy_from_slice(bytes)),
         }))
+    }
+
+    /// JSON, which some requests between nodes use, has bytes as an array of numbers.
+    fn visit_seq<A: SeqAccess<'de>>(self, numbers: A) -> Result<Blob, A::Error> {
+        let bytes = Vec::<u8>::deserialize(SeqAccessDeserializer::new(numbers))?;
+        Ok(Blob::from(bytes))
     }
 }
 

@@ -523,6 +523,16 @@ class Fleet:
         server.route("delete", others)
 
     @step
+    def archive_through_a_follower(self):
+        """The archiver can reach only one server, as it would behind port forwarding."""
+        follower = self.any_group()[-1]
+        hidden = [server for server in self.servers if server != follower]
+        self.archiver.route("add", hidden)
+        self.archiver.take_base()
+        self.audit()
+        self.archiver.route("delete", hidden)
+
+    @step
     def stop_dns(self):
         leader, *others = self.any_group()
         self.rig.dns.is_down = True

@@ -96,7 +96,16 @@ class Rig:
         return output
 
 
-class Server:
+class Host:
+    """Something that runs on a `machine` of its own."""
+
+    def route(self, action, others):
+        """Adds or deletes rules that drop all packets to `others`."""
+        for other in others:
+            sh("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
+
+
+class Server(Host):
     """A machine with a volume, on which `catstore server` can run."""
 
     def __init__(self, rig, group="default"):
@@ -188,11 +197,6 @@ class Server:
         yield
         self.process.send_signal(signal.SIGCONT)
 
-    def route(self, action, others):
-        """Adds or deletes rules that drop all packets to `others`."""
-        for other in others:
-            sh("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
-
     def get(self, path):
         connection = http.client.HTTPSConnection(self.machine.ip, 3000, timeout=10, context=self.rig.tls)
         try:
@@ -222,7 +226,7 @@ class Server:
         self.rig.servers.remove(self)
 
 
-class Archiver:
+class Archiver(Host):
     """A continuous backup on a machine of its own. Like a service manager, it restarts the process when that fails."""
 
     def __init__(self, rig, servers):
@@ -230,10 +234,19 @@ class Archiver:
         self.machine = rig.site.add("archiver", publish=False)
         self.repository = self.machine.home / "repository"
 
-    def keep_running(self):
+    def keep_running(self, *options):
         if self.process is None or self.process.poll() is not None:
             env = self.rig.client_env(self.servers())
-            self.process = self.machine.start(self.rig.binary, "backup", "--follow", self.repository, env=env)
+            command = [self.rig.binary, "backup", "--follow", self.repository, *options]
+            self.process = self.machine.start(*command, env=env)
+
+    def take_base(self):
+        """Restarts the process, and waits until it has copied a group."""
+        self.process.kill()
+        self.process.wait()
+        start = self.machine.log.stat().st_size
+        self.keep_running("--new-base")
+        wait_until("the archiver has a new base", lambda: b"a chain starts" in self.machine.log.read_bytes()[start:])
 
     def start_over(self):
         """Starts a new repository, which a new cluster needs."""

@@ -171,7 +171,7 @@ pub(super) async fn relay(
         let detail = "the cluster has no node at the address in Catstore-Node";
         return Err(Error::new(ErrorCode::NotFound, detail));
     }
-    let reads_backup = matches!(request, AdminRequest::ReadBackup { .. });
+    let reads_backup = matches!(request, AdminRequest::ReadBackup { .. } | AdminRequest::Archive(_));
     let is_change = request.required_role() == Role::Admin && !reads_backup;
     let request = Json(RelayedAdminRequest { administrator, request });
     let client = node.shared.peers.client();

@@ -27,6 +27,11 @@ fn old_and_copied_disks_lose_nothing() {
 }
 
 #[test]
+fn archiver_needs_only_one_server() {
+    run("archive_through_a_follower");
+}
+
+#[test]
 fn status_keeps_its_promises() {
     run("cut_link fill_disk stop_dns cut_off");
 }
