@@ -53,8 +53,9 @@ pub fn group_status(
     let with_size = reports(true).filter(|report| report.keys.is_some());
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
     let leader_report = reports(true).find(|report| Some(report.index) == leader);
+    let members_ever = members.len() + group.removed.len();
     let expected_members = match leader_report {
-        Some(report) if group.incarnation > 1 => report.peers.max(members.len()),
+        Some(report) if group.incarnation > 1 => report.peers.clamp(members.len(), members_ever),
         _ => members.len(),
     };
     let assessment = Assessment {
@@ -530,9 +531,13 @@ mod tests {
         report.peers = 3;
         for promoted in [Some(0), None] {
             let members = vec![MemberView::default()];
-            let group = GroupView { members, incarnation: 2, promoted, ..GroupView::default() };
-            let status = group_status(&group, &SlotSet::all(), None, &workers);
-            assert_eq!(status.state, GroupState::Degraded, "{}", status.fault_tolerance);
+            let mut group = GroupView { members, incarnation: 2, promoted, ..GroupView::default() };
+            // In the second case, the group has never had three servers.
+            for (removed, state) in [(vec![1, 2], GroupState::Degraded), (vec![1], GroupState::Healthy)] {
+                group.removed = removed;
+                let status = group_status(&group, &SlotSet::all(), None, &workers);
+                assert_eq!(status.state, state, "{}", status.fault_tolerance);
+            }
         }
     }
 
