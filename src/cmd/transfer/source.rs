@@ -43,7 +43,7 @@ impl Source {
         let (scratch, lock) = create_scratch().map_err(|error| {
             Error::new(ErrorCode::Io, "cannot create a temporary directory")
                 .cause(error)
-                .hint("set TMPDIR to a directory with room for twice the database")
+                .hint("set TMPDIR to a writable directory with free space")
         })?;
         signals::remove_on_signal(scratch.path())?;
         Ok(Source { objects, scratch, _lock: lock })

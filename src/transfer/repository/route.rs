@@ -163,7 +163,6 @@ impl ChainReader<'_> {
 pub(super) fn scratch_error(error: Error) -> Error {
     match error.code() {
         ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir => error,
-        _ => Error::new(ErrorCode::Io, error.detail())
-            .hint("set TMPDIR to a directory with room for twice the largest group"),
+        _ => Error::new(ErrorCode::Io, error.detail()).hint("set TMPDIR to a directory with more free space"),
     }
 }
