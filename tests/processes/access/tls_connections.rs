@@ -2,9 +2,14 @@
 //! the reason, and tokens, certificates and the CA can be rotated while the cluster serves requests.
 
 use catstore_client::Client;
+use catstore_client::tls::CaBundle;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{CmdOutput, Node, Rng, TestEnv, binary, free_port, run_command, wait_until};
+use rustix::process::Signal;
+use rustls::ClientConnection;
 use std::fs;
+use std::io::Read as _;
+use std::net::{Shutdown, TcpStream};
 use std::sync::Mutex;
 
 const TLS_ARGS: [&str; 8] = [
@@ -74,6 +79,21 @@ fn http_and_redis_require_tls() {
             );
         }
     }
+}
+
+#[test]
+fn abandoned_handshake_is_skipped() {
+    let env = TestEnv::new();
+    let master = &start_cluster(&env, 0)[0];
+    let authorities = CaBundle::open(&env.path("cwd/catstore-ca.pem")).unwrap();
+    let mut client = ClientConnection::new(authorities.client_config(), "cat".try_into().unwrap()).unwrap();
+    master.signal(Signal::STOP);
+    let mut socket = TcpStream::connect(master.address()).unwrap();
+    client.write_tls(&mut socket).unwrap();
+    socket.shutdown(Shutdown::Write).unwrap();
+    master.signal(Signal::CONT);
+    let reply = socket.read(&mut [0]);
+    assert!(!matches!(reply, Ok(1)), "the node has answered a client that was gone");
 }
 
 #[test]
