@@ -326,7 +326,9 @@ impl Client {
         let connection = Connection::new(address, key.channel);
         let address = address.to_owned();
         let tls = self.shared.tls.clone();
-        let connecting = async move { connect(&address, tls.as_ref(), hello, token_key).await };
+        let waiting = Arc::clone(&connection);
+        let on_delay = move |error: &Error| waiting.fail_queued(error);
+        let connecting = async move { connect(&address, tls.as_ref(), hello, token_key, on_delay).await };
         let task = Arc::clone(&connection).run(started - now, connecting);
         match placement {
             Placement::CallingThread => tokio::spawn(task),

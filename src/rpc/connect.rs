@@ -2,7 +2,8 @@
 
 use super::frame::{Frame, Kind, malformed, unreachable};
 use super::handshake::{
-    Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, check_version, nonce,
+    HANDSHAKE_TIMEOUT, Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey,
+    check_version, nonce,
 };
 use super::resolver::resolve;
 use super::wire::Wire;
@@ -14,6 +15,7 @@ use bytes::Bytes;
 use rustix::net::{RecvFlags, recv};
 use std::io;
 use std::io::ErrorKind::{HostUnreachable, NotFound, TimedOut};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
@@ -24,7 +26,9 @@ use tokio_util::either::Either;
 /// The TCP connect timeout for each IP address. A new attempt detects a healed partition sooner than the kernel's
 /// SYN retransmissions, whose interval doubles from one second.
 const TCP_TIMEOUT: Duration = Duration::from_secs(1);
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long requests wait for a handshake. The handshake itself goes on: starting over would give a busy node more to
+/// sign, and it might never catch up.
+const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(2);
 /// The start of the reply that a node sends to a plaintext connection if it requires TLS.
 const TLS_REQUIRED: &[u8] = b"-ERR this node r";
 /// The start of the reply that a stopping node sends to reject a connection before detecting its protocol.
@@ -32,7 +36,8 @@ const UNAVAILABLE: &[u8] = b"HTTP/1.1 503";
 
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// Connects to the node at `address`. The nonce of `hello` is replaced.
+/// Connects to the node at `address`. The nonce of `hello` is replaced. `on_delay` is called each time the handshake
+/// has taken another [`HANDSHAKE_PATIENCE`].
 ///
 /// # Errors
 ///
@@ -43,6 +48,7 @@ pub async fn connect(
     tls: Option<&TlsConnector>,
     hello: Hello,
     key: Option<TokenKey>,
+    on_delay: impl Fn(&Error),
 ) -> Result<Wire<Stream>> {
     let failed = |error: io::Error| match error.downcast::<rustls::Error>() {
         Ok(error) => handshake_error(&error).context(address),
@@ -56,7 +62,14 @@ pub async fn connect(
         };
         perform_handshake(address, stream, hello, key).await
     };
-    with_timeout(HANDSHAKE_TIMEOUT, (TimedOut, "the handshake timed out"), handshake).await.map_err(failed)?
+    let message = "the handshake timed out";
+    let mut handshake = pin!(with_timeout(HANDSHAKE_TIMEOUT, (TimedOut, message), handshake));
+    loop {
+        match timeout(HANDSHAKE_PATIENCE, &mut handshake).await {
+            Ok(result) => return result.map_err(failed)?,
+            Err(_) => on_delay(&failed(io::Error::new(TimedOut, message))),
+        }
+    }
 }
 
 /// Returns `true` if the kernel has input, an end of stream or an error that the runtime has not reported yet.

@@ -231,6 +231,19 @@ impl Connection {
         Ok(())
     }
 
+    /// Fails the requests of a connection that is not established yet. It still accepts new ones.
+    pub fn fail_queued(&self, reason: &Error) {
+        let mut state = self.state.lock();
+        assert!(!state.established, "a request may have been sent");
+        state.queue = VecDeque::new();
+        state.queued_bytes = 0;
+        for (_, call) in state.calls.drain() {
+            call.complete(Completion::Done(Err(CallError::NotSent(reason.clone()))));
+        }
+        drop(state);
+        self.observe(Err(reason));
+    }
+
     /// Stops accepting requests and fails those in the queue. The connection closes once no call is in flight.
     fn retire(&self, reason: &Error) {
         self.retire_with(reason, |_, call| call.end.is_none());

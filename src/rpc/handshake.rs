@@ -14,6 +14,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::version::{NEWEST_VERSION, OLDEST_VERSION};
 use serde::{Deserialize, Serialize};
 use std::io;
+use std::time::Duration;
 
 /// The ID of a `Hello` or `Welcome` frame: the newest [version](crate::version) that its sender supports.
 pub const PROTOCOL_VERSION: u64 = NEWEST_VERSION as u64;
@@ -34,6 +35,8 @@ pub fn check_version(newest: u64) -> Result<()> {
 pub const PREAMBLE: &[u8; 16] = b"\xCAtstore rpc \r\n\r\n";
 /// Maximum size of a frame's body during the handshake.
 pub const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
+/// Either side closes a connection whose handshake takes longer.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns `true` if a connection that starts with `first_bytes` should be handled by [`super::accept`].
 /// One byte is enough to tell.

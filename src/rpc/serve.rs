@@ -3,7 +3,8 @@
 use super::endpoint::{Channel, Endpoint, Method};
 use super::frame::{Frame, Kind, malformed, unreachable};
 use super::handshake::{
-    Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey, check_version, nonce,
+    HANDSHAKE_TIMEOUT, Hello, MAX_HANDSHAKE_BYTES, PREAMBLE, PROTOCOL_VERSION, Prover, TokenKey,
+    check_version, nonce,
 };
 use super::wire::Wire;
 use crate::clock::{Instant, timeout, timeout_at};
@@ -23,7 +24,6 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{MissedTickBehavior, interval};
 
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client may take to close the connection after the server's last frame.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout used to compute the deadline of a notification.

@@ -372,6 +372,21 @@ fn only_a_written_request_has_an_unknown_outcome() {
 }
 
 #[test]
+fn a_slow_handshake_fails_its_calls_but_is_not_repeated() {
+    run(async |_, client| {
+        let (listener, address) = listen().await;
+        let error = not_sent(ping(client, &address).await);
+        assert!(error.to_string().contains("the handshake timed out"), "{error}");
+        let server = async {
+            let mut wire = welcome(&listener).await;
+            wire.read_frame().await.unwrap().id
+        };
+        let (_, first_received) = tokio::join!(ping(client, &address), server);
+        assert_eq!(first_received, 2, "the first call must not be sent");
+    });
+}
+
+#[test]
 fn a_silent_connection_is_replaced_but_its_calls_can_still_complete() {
     run(async |_, client| {
         let (listener, address) = listen().await;
