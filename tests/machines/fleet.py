@@ -229,6 +229,17 @@ class Fleet:
         self.start(*witnesses)
 
     @step
+    def roll_back_unknown_to_the_worker(self):
+        """Like `roll_back`, but the server was killed when only its master had met a witness."""
+        server, witnesses, away = self.roll_back_a_quorum_member()
+        (server.volume / "master/OUTDATED").touch()
+        for other in witnesses:
+            other.stop()
+        self.start(server, *away)
+        time.sleep(10)
+        self.start(*witnesses)
+
+    @step
     def roll_back_during_an_outage(self):
         """The witnesses restart too, so only their logs tell of the later state."""
         server, witnesses, away = self.roll_back_a_quorum_member()

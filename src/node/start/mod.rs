@@ -17,6 +17,7 @@ use super::shared::founding::Found;
 use super::shared::{Shared, known_addresses, spawn_thread};
 use super::storage::bootstrap::{is_creating_cluster, move_worker_to_copy, read_topology};
 use super::{Node, supervisor, worker};
+use crate::api::Quarantine;
 use crate::backoff::Backoff;
 use crate::cluster::topology::Topology;
 use crate::error::Result;
@@ -32,8 +33,9 @@ use std::time::Duration;
 
 /// The worker starts without the master's topology after this long, because that directory may be empty or damaged.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The first election in a copy of a cluster waits for every snapshot, because the slowest to open may be the newest.
-const COPY_PROBATION: Probation = Probation { millis: 30_000, alone_millis: 0 };
+/// A worker that is known to come from a snapshot waits for every other member, because the last to start may have the
+/// newest data.
+const SNAPSHOT_PROBATION: Probation = Probation { millis: 30_000, alone_millis: 0 };
 
 /// Starts `node`, which listens on `port`, and returns its ready line. Blocks.
 pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
@@ -90,17 +92,23 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
         && let Some(copy) = shared.founding.cluster()
     {
         move_worker_to_copy(dir, copy)?;
-        probation = COPY_PROBATION;
+        probation = SNAPSHOT_PROBATION;
+    }
+    // The roles of a server share a disk, and the last run may have ended before the worker had met a witness too.
+    if let Some((_, Ok(dir))) = &master
+        && dir.quarantine() == Some(Quarantine::Outdated)
+    {
+        probation.millis = SNAPSHOT_PROBATION.millis;
     }
 
     // Start the roles.
     if let Some((master, dir)) = master {
-        start_master(node, master, dir)?;
+        start_master(node, Arc::clone(&master), dir)?;
+        if worker.as_ref().is_some_and(|(_, dir)| dir.is_bootstrapped()) {
+            await_topology(shared, &master);
+        }
     }
     if let Some((worker, dir)) = worker {
-        if shared.is_server() && dir.is_bootstrapped() {
-            await_topology(shared);
-        }
         worker::start::serve(worker, &node.router, dir, probation)?;
         // A new worker has only now learned its cluster.
         Record::update(shared)?;
@@ -192,10 +200,10 @@ fn start_master(node: &Arc<Node>, master: Arc<Master>, dir: Result<DataDir>) -> 
     spawn_thread("supervisor", move || supervisor::supervise(&node, master, dir)).map(drop)
 }
 
-/// Waits until the master has read its directory, from which the worker learns which runs and nodes to trust.
-fn await_topology(shared: &Shared) {
+/// Waits until `master` has failed, or has read its directory, from which the worker learns which runs and nodes to trust.
+fn await_topology(shared: &Shared, master: &Master) {
     let backoff = Backoff::up_to(Duration::from_millis(10)).within(LOADING_TIMEOUT);
-    backoff.wait_for(|| shared.routes.local_topology().epoch > 0);
+    backoff.wait_for(|| shared.routes.local_topology().epoch > 0 || master.is_stopping());
 }
 
 fn ready_line(node: &Node) -> String {

@@ -23,7 +23,7 @@ fn run(steps: &str) {
 
 #[test]
 fn old_and_copied_disks_lose_nothing() {
-    run("roll_back copy_to_staging rename roll_back_all");
+    run("roll_back roll_back_unknown_to_the_worker copy_to_staging rename roll_back_all");
 }
 
 #[test]
