@@ -220,7 +220,8 @@ class Fleet:
         if self.maybe():
             server.fill("worker/ballast", leaving=20 << 20)
         self.start(server)
-        wait_until(f"{server} has met a witness", lambda: re.search("old copy| aside", server.log()))
+        verdict = server.volume / "worker/OUTDATED"
+        wait_until(f"the worker of {server} has met a witness", lambda: verdict.exists() or " aside" in server.log())
         time.sleep(2)
         for other in [server, *witnesses]:
             other.stop()
