@@ -14,10 +14,13 @@ use crate::access::Role;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{Command, Keyspace, Request, RequestLimits, Transaction, TransactionLimits};
-use crate::limits::{UNCHARGED_BYTES, pools};
+use crate::limits::{GaugeGuard, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::{Leader, Replica};
 use crate::rpc::{self, Method};
 use std::time::Duration;
+
+/// A larger reply is not encoded on a network thread.
+const MAX_INLINE_REPLY_BYTES: usize = 4 << 20;
 
 impl Router {
     /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins` or `LookUpCursor`.
@@ -97,11 +100,21 @@ impl Router {
         charge_response(tenant, &mut response, is_read_only)?;
         let reservation = response.memory.take();
         let lease = self.reader.leases.grant(&mut response);
-        let reply = rpc::RpcReply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
-        Ok(match reservation {
-            Some(reservation) => reply.holding(reservation),
-            None => reply,
-        })
+        let is_large = reservation.as_ref().is_some_and(|memory| memory.amount() > MAX_INLINE_REPLY_BYTES);
+        let encode = move || {
+            let reply = rpc::RpcReply::new::<Execute>(&ExecuteResponse::Executed { response, leader, lease });
+            Ok(match reservation {
+                Some(reservation) => reply.holding(reservation),
+                None => reply,
+            })
+        };
+        if !is_large {
+            return encode();
+        }
+        // The sender would take a silent network thread for a failure, and no receipt can hold this reply.
+        let _slow = GaugeGuard::new(&self.slow_operations);
+        let encoded = blocking(encode).await;
+        encoded.map_err(|error| Error::unknown_outcome(format!("the reply was lost: {}", error.detail())))
     }
 
     /// Passes a request on to the leader, which must not relay it again.
