@@ -361,7 +361,8 @@ impl Dispatcher {
 
     /// Gives the remaining transactions the full timeout again.
     pub(super) fn restart_timeout(&mut self, now: Duration) {
-        self.deadline = Some(now + self.options.timeout);
+        // A blocking command may have a later deadline already.
+        self.deadline = self.deadline.max(Some(now + self.options.timeout));
     }
 
     /// Returns whether the view has turned out to be stale since the last call.

@@ -1,6 +1,8 @@
 //! Drives the [`Dispatcher`] of a blocking command.
 
+use super::complete;
 use crate::access::Caller;
+use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
 use crate::kv::{Command, Outcome, Reply, Transaction};
 use crate::router::dispatcher::{Action, DispatchOptions, Dispatcher};
@@ -50,7 +52,9 @@ impl Router {
                     Action::Send(attempts) => {
                         for attempt in attempts {
                             let id = attempt.id;
-                            dispatcher.complete(id, self.perform(attempt, &view).await.0);
+                            let deadline = Instant::now() + attempt.timeout;
+                            let (result, _) = self.perform(attempt, &view).await;
+                            complete(self, &mut dispatcher, id, result, deadline);
                         }
                     }
                     Action::Sleep(duration) => tokio::time::sleep(duration).await,
