@@ -111,7 +111,7 @@ impl Router {
         if !is_large {
             return encode();
         }
-        // The sender would take a silent network thread for a failure, and no receipt can hold this reply.
+        // The sender would take a silent network thread for a failure, and the receipt may lack this reply.
         let _slow = GaugeGuard::new(&self.slow_operations);
         let encoded = blocking(encode).await;
         encoded.map_err(|error| Error::unknown_outcome(format!("the reply was lost: {}", error.detail())))
