@@ -5,6 +5,7 @@
 //! be unreadable later.
 //!
 //! [`mod@env`] controls how tables are read, and [`overrides`] changes two things for which LevelDB has no option.
+//! `build.rs` corrects two faults in its compactions.
 
 #[cfg(linker_wraps)]
 mod env;
@@ -858,6 +859,8 @@ unsafe fn slice<'a>(start: *const c_char, length: usize) -> &'a [u8] {
 
 #[cfg(test)]
 mod tests {
+    mod compaction;
+
     use super::*;
     use crate::store::tests::leveldb_context;
     use env::FOOTER_SIZE;

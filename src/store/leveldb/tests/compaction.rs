@@ -1,0 +1,114 @@
+//! Compactions change no row. Without the patches in `build.rs`, these tests fail.
+
+use leveldb::compaction::Compaction;
+use leveldb::database::Database;
+use leveldb::iterator::Iterable;
+use leveldb::kv::KV;
+use leveldb::options::{Options, ReadOptions, WriteOptions};
+use leveldb::snapshots::Snapshots;
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// A compaction starts a new table after this many bytes.
+const TABLE_SIZE: usize = 2 << 20;
+const KEYS: i32 = 3;
+
+fn open(dir: &Path) -> Database<i32> {
+    let options = Options { create_if_missing: true, write_buffer_size: Some(64 << 20), ..Options::new() };
+    Database::open(dir, options).unwrap()
+}
+
+fn put(database: &Database<i32>, key: i32, length: usize) {
+    database.put(WriteOptions::new(), key, &vec![0; length]).unwrap();
+}
+
+fn length_of(database: &Database<i32>, key: i32) -> Option<usize> {
+    database.get(ReadOptions::new(), key).unwrap().map(|value| value.len())
+}
+
+/// Writes the memtable to a table.
+fn flush(database: &Database<i32>) {
+    database.compact(&i32::MAX, &i32::MAX);
+}
+
+#[test]
+fn deleted_row_whose_versions_span_two_tables_stays_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    put(&database, 1, 1);
+    put(&database, 2, 1);
+    flush(&database);
+
+    // The snapshot keeps the oldest version of key 2, and the large one pushes it into a second table.
+    let snapshot = database.snapshot();
+    put(&database, 2, TABLE_SIZE);
+    database.delete(WriteOptions::new(), 2).unwrap();
+    database.compact(&1, &2);
+    drop(snapshot);
+
+    put(&database, 1, 1);
+    database.compact(&1, &1);
+    assert_eq!(length_of(&database, 2), None);
+}
+
+#[test]
+fn flush_into_a_gap_of_a_running_compaction_hides_no_row() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let many = 2..100_000;
+    // Levels 1 and 2 each get a table on either side of key 1.
+    for keys in [0..1, many.clone(), 0..1, many.clone()] {
+        keys.for_each(|key| put(&database, key, 1));
+        flush(&database);
+    }
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| database.compact(&0, &many.end));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while !std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("Compacting") {
+            assert!(Instant::now() < deadline, "timed out waiting for the compaction");
+        }
+        put(&database, 1, 1);
+        flush(&database);
+    });
+    assert_eq!((0..many.end).find(|key| length_of(&database, *key).is_none()), None);
+}
+
+/// Keys with the lengths of their new values. `None` deletes the key.
+fn writes() -> impl Strategy<Value = Vec<(i32, Option<usize>)>> {
+    let length = prop_oneof![1..100usize, TABLE_SIZE..TABLE_SIZE + 100];
+    prop::collection::vec((0..KEYS, prop::option::weighted(0.6, length)), 1..8)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(8))]
+
+    #[test]
+    fn rows_match_a_model_while_snapshots_come_and_go(rounds in prop::collection::vec((writes(), 0..KEYS), 10)) {
+        let dir = tempfile::tempdir().unwrap();
+        let database = open(dir.path());
+        let mut model = BTreeMap::new();
+        for (writes, compacted) in rounds {
+            let snapshot = database.snapshot();
+            for (key, length) in writes {
+                match length {
+                    Some(length) => put(&database, key, length),
+                    None => database.delete(WriteOptions::new(), key).unwrap(),
+                }
+                model.insert(key, length);
+            }
+            database.compact(&0, &KEYS);
+            drop(snapshot);
+
+            put(&database, compacted, 1);
+            model.insert(compacted, Some(1));
+            database.compact(&compacted, &compacted);
+            for (key, length) in &model {
+                prop_assert_eq!(length_of(&database, *key), *length);
+            }
+            prop_assert_eq!(database.keys_iter(ReadOptions::new()).count(), model.values().flatten().count());
+        }
+    }
+}
