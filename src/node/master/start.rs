@@ -25,6 +25,8 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a restarted master waits for the other masters before it starts serving requests.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// For this long, masters without a leader may just be starting or holding an election.
+const ELECTION_GRACE: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Counts the start of `master` in `dir`. Every other function of this module needs that.
@@ -111,6 +113,7 @@ pub fn join_patiently(master: &Master, dir: &mut DataDir, cluster: &str) -> Resu
     let mut waiter = Waiter::new(shared).canceled_by(&master.is_retired);
     let wanted = Wanted::Cluster(cluster.to_owned());
     let request = RegisterRequest { cluster: Some(cluster.to_owned()), ..request(master, dir) };
+    let mut leaderless_since = None;
     while let Found::Cluster { masters, answers, .. } =
         search(shared, shared.address(), &[], &wanted, &mut waiter)?
     {
@@ -123,25 +126,39 @@ pub fn join_patiently(master: &Master, dir: &mut DataDir, cluster: &str) -> Resu
                 if is_rejection(&error)
                     || matches!(error.code(), ErrorCode::NotReady | ErrorCode::DiskFull) =>
             {
+                leaderless_since = None;
                 Wait::new(Cause::Admission, format!("this server is waiting to join its cluster: {error}"))
             }
-            Err(error) => describe_missing_quorum(cluster, &answers, shared.address(), &error),
+            Err(error) => {
+                let waited = leaderless_since.get_or_insert_with(Instant::now).elapsed();
+                describe_missing_quorum(cluster, &answers, shared.address(), &error, waited)
+            }
         };
         waiter.wait(wait)?;
     }
     Err(Error::new(ErrorCode::Internal, "a server that wants to join was told to create a cluster"))
 }
 
-fn describe_missing_quorum(cluster: &str, answers: &[Answer], own_address: &str, error: &Error) -> Wait {
+fn describe_missing_quorum(
+    cluster: &str,
+    answers: &[Answer],
+    own_address: &str,
+    error: &Error,
+    waited: Duration,
+) -> Wait {
     let mut others =
         members(answers).filter(|(.., masters)| !masters.is_empty()).map(|(address, ..)| address.as_str());
     let survivor = others.find(|address| *address != own_address).unwrap_or(own_address);
     let mut detail =
-        format!("this server is waiting to rejoin cluster {cluster}, which needs a majority of its masters");
+        format!("this server is waiting to join cluster {cluster}, which needs a majority of its masters");
     if error.code() == ErrorCode::Unreachable {
         detail += &format!(" ({})", error.detail());
     }
-    Wait::new(Cause::Admission, detail).remedy(format!(
+    let wait = Wait::new(Cause::Admission, detail);
+    if waited < ELECTION_GRACE {
+        return wait.remedy("start any servers that are down, and retry in a moment");
+    }
+    wait.remedy(format!(
         "start the other servers, or, if a majority has lost its data, run \
          `catstore promote {survivor} --accept-data-loss --master {survivor}`; if the cluster was only just being \
          created, start all servers with empty directories"
@@ -202,5 +219,18 @@ fn await_registration(master: &Master, control: &mut ControlLoop) -> Result<()> 
             return if is_joining { Err(timeout) } else { Ok(()) };
         }
         std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_election_is_no_reason_to_advise_a_promotion() {
+        let error = Error::new(ErrorCode::Starting, "this master is starting");
+        let advice = |waited| describe_missing_quorum("id", &[], "gamma", &error, waited).error().to_string();
+        assert!(!advice(Duration::from_secs(3)).contains("--accept-data-loss"));
+        assert!(advice(ELECTION_GRACE).contains("--accept-data-loss"));
     }
 }
