@@ -1,4 +1,4 @@
-//! Corrects two faults in LevelDB, compiles `src/store/leveldb/env.cc`, and makes the linker redirect three of
+//! Corrects three faults in LevelDB, compiles `src/store/leveldb/env.cc`, and makes the linker redirect three of
 //! LevelDB's functions.
 //!
 //! Apple's linker cannot redirect functions. There, LevelDB's files are the same, but have no Bloom filters.
@@ -23,7 +23,7 @@ struct Patch {
     insertions: &'static [(&'static str, &'static str)],
 }
 
-/// Tested in `src/store/leveldb/tests/compaction.rs`.
+/// Tested in `src/store/leveldb/tests/compaction.rs`, and by `requests_do_not_wait_for_the_deletion_of_files`.
 const PATCHES: [Patch; 2] = [
     // A snapshot can leave the versions of a key in two adjacent tables. A compaction into their level must take both,
     // or it drops a tombstone and keeps the older value. This is LevelDB's commit 13e3c4e, which 1.23 also lacks.
@@ -34,9 +34,18 @@ const PATCHES: [Patch; 2] = [
             ("  &expanded1);", " AddBoundaryInputs(icmp_, current_->files_[level + 1], &expanded1);"),
         ],
     },
-    // The inputs of a manual compaction can have gaps, which its output then covers. A memtable that is flushed meanwhile
-    // must stay in level 0. In a gap, it would overlap the output, and reads would search the wrong table.
-    Patch { file: "db_impl.cc", insertions: &[("if (base != nullptr", " && manual_compaction_ == nullptr")] },
+    Patch {
+        file: "db_impl.cc",
+        insertions: &[
+            // The inputs of a manual compaction can have gaps, which its output then covers. A memtable that is flushed
+            // meanwhile must stay in level 0. In a gap, it would overlap the output, and reads would search the wrong table.
+            ("if (base != nullptr", " && manual_compaction_ == nullptr"),
+            // Deleting the inputs of a compaction can take seconds, and every read needs the mutex. The files were listed
+            // while it was held, and their names are never used again. LevelDB 1.23 also releases it.
+            ("if (!keep) {", " mutex_.Unlock();"),
+            (r#"env_->DeleteFile(dbname_ + "/" + filenames[i]);"#, " mutex_.Lock();"),
+        ],
+    },
 ];
 
 fn main() {

@@ -1,7 +1,9 @@
 // Makes a disk slow. With this library in LD_PRELOAD, each fsync is delayed while the file $SLOW_FSYNC_FLAG exists: by
-// the number of milliseconds in that file, or by 50 if it is empty.
+// the number of milliseconds in that file, or by 50 if it is empty. While the file $HUNG_UNLINK_FLAG exists, each unlink
+// appends its path to that file, and waits.
 
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -21,3 +23,14 @@ static int delay(long call, int descriptor) {
 int fsync(int descriptor) { return delay(SYS_fsync, descriptor); }
 
 int fdatasync(int descriptor) { return delay(SYS_fdatasync, descriptor); }
+
+int unlink(const char *file) {
+    const char *path = getenv("HUNG_UNLINK_FLAG");
+    int flag = path ? open(path, O_WRONLY | O_APPEND | O_CLOEXEC) : -1;
+    if (flag >= 0) {
+        dprintf(flag, "%s\n", file);
+        close(flag);
+        while (access(path, F_OK) == 0) usleep(10000);
+    }
+    return unlinkat(AT_FDCWD, file, 0);
+}

@@ -4,8 +4,8 @@ use catstore_harness::cgroup::Cgroup;
 use catstore_harness::net::LinkState;
 use catstore_harness::probes::{Complaints, Probes};
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::slow_faults::{pause, set_cpu_quota, set_sync_delay};
-use catstore_harness::{Fleet, Links, StopOnDrop, sleep_ms, slot_counts, wait_until};
+use catstore_harness::slow_faults::{pause, set_cpu_quota, set_sync_delay, with_slowable_disk};
+use catstore_harness::{Fleet, Links, StopOnDrop, TestEnv, free_port, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -146,4 +146,27 @@ fn status_check_fails_while_requests_keep_failing_although_every_node_is_healthy
         fleet.heal();
         wait_until("the check succeeds again", || (check().code == 0).then_some(()));
     });
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
+fn requests_do_not_wait_for_the_deletion_of_files() {
+    let env = TestEnv::new();
+    let flag = env.path("hung-unlinks");
+    let spec = env.node_spec("server", free_port(), &[]).env("HUNG_UNLINK_FLAG", flag.to_str().unwrap());
+    let server = with_slowable_disk(&env, spec).spawn();
+    let mut redis = Redis::connect(server.port).unwrap();
+    std::fs::write(&flag, "").unwrap();
+
+    // Enough writes cause a flush, after which LevelDB deletes its write-ahead log.
+    let value = "v".repeat(4 << 20);
+    wait_until("LevelDB deletes a file", || {
+        assert_eq!(redis.call(&["SET", "large", &value]), Value::ok());
+        let paths = std::fs::read_to_string(&flag).unwrap();
+        paths.contains("/worker/state/").then_some(())
+    });
+    // No cache can answer a scan.
+    assert_eq!(redis.call(&["KEYS", "absent*"]), Value::Array(Vec::new()));
+    assert_eq!(redis.call(&["INCR", "visits"]), Value::Integer(1));
+    std::fs::remove_file(&flag).unwrap();
 }
