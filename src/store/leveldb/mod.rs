@@ -5,7 +5,7 @@
 //! be unreadable later.
 //!
 //! [`mod@env`] controls how tables are read, and [`overrides`] changes two things for which LevelDB has no option.
-//! `build.rs` corrects two faults in its compactions.
+//! `build.rs` corrects three faults in its compactions.
 
 #[cfg(linker_wraps)]
 mod env;
