@@ -218,6 +218,7 @@ impl Assessment<'_> {
         }
         let Some(report) = worker.live_report() else { return Some("has not reported") };
         Some(match report.state.as_str() {
+            "open" if report.awaits_witnesses => "may be an old copy, and waits for the others",
             "open" if report.disk_full => "has a full disk",
             "open" if report.voters.is_empty() && self.leader.is_none() => AbsenceState::Waiting.describe(),
             "open" if !report.has_replica() => "is receiving a snapshot",

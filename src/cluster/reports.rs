@@ -11,18 +11,29 @@ pub(super) fn latest_config_report<'a>(
     reports.into_iter().filter(|report| !report.voters.is_empty()).max_by_key(|report| report.applied)
 }
 
-/// Returns whether a learner has applied entries that the live voters lack, so that they refuse to elect a leader.
-/// `reports` are those of the live members.
+/// Returns whether the live voters refuse to elect a leader, because a learner has applied entries that they lack, or
+/// because their majority needs one that may have lost entries. `reports` are those of the live members.
 pub(super) fn voters_lack_entries<'a>(
     voters: &[u32],
     outgoing_voters: &[u32],
     mut reports: impl Iterator<Item = &'a WorkerReport> + Clone,
 ) -> bool {
+    if reports.clone().any(|report| report.role == "leader" || report.state == "closed") {
+        return false;
+    }
+    let needs_suspect = |half: &[u32]| {
+        let open = reports.clone().filter(|report| report.state == "open" && half.contains(&report.index));
+        let suspect = open.clone().filter(|report| report.awaits_witnesses).count();
+        let trusted = open.count() - suspect;
+        suspect > 0 && 2 * trusted <= half.len()
+    };
+    if needs_suspect(voters) || needs_suspect(outgoing_voters) {
+        return true;
+    }
     let votes =
         |report: &&WorkerReport| voters.contains(&report.index) || outgoing_voters.contains(&report.index);
     let longest = reports.clone().filter(votes).map(|report| report.last_index).max();
-    reports.clone().all(|report| report.role != "leader" && report.state != "closed")
-        && reports.any(|report| longest.is_some_and(|longest| report.applied > longest))
+    reports.any(|report| longest.is_some_and(|longest| report.applied > longest))
 }
 
 /// Returns whether `group` may still depend on worker `index`, judging by the reports of live workers, or

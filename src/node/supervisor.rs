@@ -61,12 +61,12 @@ pub fn supervise(node: &Node, mut master: Arc<Master>, mut dir: Result<DataDir>)
     loop {
         let (is_replaceable, error) = match dir.and_then(|dir| start(&node.shared, &master, dir)) {
             Ok(()) => {
-                let error = wait_for_failure(&node.shared, &master);
+                let error = wait_for_failure(node, &master);
                 (is_rejection(&error), error)
             }
             Err(error) => {
                 // A call to a replica that has failed says only that it has stopped.
-                let error = master.store.poll_failure().unwrap_or(error);
+                let error = poll_failure(node, &master).unwrap_or(error);
                 (is_rejection(&error) || error.code() == ErrorCode::Corrupt, error)
             }
         };
@@ -118,7 +118,8 @@ fn start(shared: &Shared, master: &Arc<Master>, mut dir: DataDir) -> Result<()> 
 }
 
 /// Returns why `master` must stop.
-fn wait_for_failure(shared: &Shared, master: &Master) -> Error {
+fn wait_for_failure(node: &Node, master: &Master) -> Error {
+    let shared = &*node.shared;
     let mut must_warn = shared.options.peers.is_empty() && shared.options.cluster_id.is_none();
     while !master.is_stopping() {
         if must_warn && shared.view().masters.len() > 1 {
@@ -135,11 +136,25 @@ fn wait_for_failure(shared: &Shared, master: &Master) -> Error {
         if shared.routes.version().0 > master.topology().version().0 {
             return Error::new(ErrorCode::Conflict, "it was excluded by master recovery");
         }
-        if let Some(failure) = master.store.poll_failure() {
+        if let Some(failure) = poll_failure(node, master) {
             return failure;
         }
     }
     Error::new(ErrorCode::Closed, "it was told to stop")
+}
+
+/// Returns the error that has stopped the replica of `master`, if any. If that is an old copy, the worker becomes suspect:
+/// it is on the same disk, and its own witnesses may be down.
+fn poll_failure(node: &Node, master: &Master) -> Option<Error> {
+    let failure = master.store.poll_failure()?;
+    if failure.code() == ErrorCode::Outdated
+        && !node.is_stopping()
+        && let Some(worker) = node.as_worker()
+        && let Err(error) = worker.store.suspect()
+    {
+        log::error!("do not restart this server until its worker has caught up: {error}");
+    }
+    Some(failure)
 }
 
 /// Returns whether the other masters have a leader, and have accepted the worker. If they reject the worker too, the

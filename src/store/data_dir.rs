@@ -32,6 +32,8 @@ pub(super) const LOG_DIR: &str = "log";
 pub(super) const STATE_DIR: &str = "state";
 /// A file whose presence means that the rows differ from those of the group. It holds the details.
 const DAMAGED_FILE: &str = "DAMAGED";
+/// An empty file whose presence means that the directory may be an old copy.
+const SUSPECT_FILE: &str = "SUSPECT";
 /// How long to wait for readers when closing the state. Reads are short, so a scan that exceeds this is stuck.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -230,6 +232,11 @@ impl DataDir {
         fs_util::write_checksummed(&self.path, DAMAGED_FILE, &format!("{reason}\n"))
     }
 
+    /// Returns whether the directory was marked with [`mark_suspect`].
+    pub fn is_suspect(&self) -> bool {
+        self.path.join(SUSPECT_FILE).exists()
+    }
+
     /// Returns the reason that was recorded with [`quarantine`], if any.
     pub fn quarantine(&self) -> Option<Quarantine> {
         Quarantine::ALL.into_iter().find(|reason| marker(&self.path, *reason).exists())
@@ -414,6 +421,31 @@ pub fn quarantine(path: &Path, reason: Quarantine) -> Result<()> {
     let marker = marker(path, reason);
     File::create(&marker).map_err(|cause| io_error("create", &marker, cause))?;
     fs_util::sync_dir(path)
+}
+
+/// Durably records that the directory at `path` may be an old copy.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the directory cannot be written.
+pub fn mark_suspect(path: &Path) -> Result<()> {
+    let marker = path.join(SUSPECT_FILE);
+    File::create(&marker).map_err(|cause| io_error("create", &marker, cause))?;
+    fs_util::sync_dir(path)
+}
+
+/// Removes the record of [`mark_suspect`], if there is one.
+///
+/// # Errors
+///
+/// [`ErrorCode::Io`] if the directory cannot be written.
+pub fn clear_suspect(path: &Path) -> Result<()> {
+    let marker = path.join(SUSPECT_FILE);
+    match fs::remove_file(&marker) {
+        Ok(()) => fs_util::sync_dir(path),
+        Err(cause) if cause.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(cause) => Err(io_error("remove", &marker, cause)),
+    }
 }
 
 /// Returns where [`set_aside`] moves the directory at `path`.

@@ -237,7 +237,7 @@ class Fleet:
         for other in witnesses:
             other.stop()
         self.start(server, *away)
-        time.sleep(10)
+        time.sleep(40)
         self.start(*witnesses)
 
     @step

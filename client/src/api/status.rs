@@ -106,6 +106,9 @@ pub struct WorkerReport {
     pub cpu_wait_percent: u32,
     /// Whether it is a leader that is much slower than its followers, and has not been able to hand over.
     pub is_slow_leader: bool,
+    /// Whether it may be an old copy, and elects nobody because another member is unreachable.
+    #[serde(default)]
+    pub awaits_witnesses: bool,
     /// The groups that keep failing the requests of its clients.
     pub failing_requests: Vec<FailingRequests>,
     /// The last `CROSSSLOT` error that one of its clients has received, if that was within ten seconds.

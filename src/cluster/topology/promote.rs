@@ -48,7 +48,7 @@ pub struct GroupHealth {
     pub last_entries: BTreeMap<u32, (u64, u64)>,
     /// The members that are alive, but in quarantine.
     pub quarantined: Vec<u32>,
-    /// Whether only a learner has some committed entries.
+    /// Whether the live voters elect nobody, because they lack committed entries or may do so.
     pub voters_lack_entries: bool,
 }
 

@@ -97,7 +97,13 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     // The roles of a server share a disk, and the last run may have ended before the worker had met a witness too.
     if let Some((_, Ok(dir))) = &master
         && dir.quarantine() == Some(Quarantine::Outdated)
+        && let Some((worker, worker_dir)) = &worker
+        && worker_dir.is_bootstrapped()
     {
+        worker.store.suspect()?;
+    }
+    // A suspect log from before its group grew names no witness to wait for.
+    if worker.as_ref().is_some_and(|(_, dir)| dir.is_suspect()) {
         probation.millis = SNAPSHOT_PROBATION.millis;
     }
 

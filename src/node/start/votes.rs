@@ -42,6 +42,11 @@ pub fn await_votes(node: &Node) -> Result<()> {
         });
         let wait = if view.forming {
             Wait::for_peers("the new cluster serves requests once all of its servers have joined", &[])
+        } else if stats.awaits_witnesses {
+            let detail =
+                "this server's data may be an old copy, so it waits for every other member of its group";
+            Wait::new(Cause::Peers, detail)
+                .remedy("start them; if one is lost for good, `catstore status` says how to continue")
         } else if stats.is_on_probation {
             node.shared.probation_wait()
         } else if !is_settled(node.index(), &desired, &stats, is_impatient) {

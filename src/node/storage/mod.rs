@@ -12,7 +12,7 @@ use crate::api::Quarantine;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
-use crate::store::data_dir::{DataDir, quarantine};
+use crate::store::data_dir::{DataDir, mark_suspect, quarantine};
 use crate::store::identity::{Identity, NodeKind};
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -207,6 +207,18 @@ impl<M: StateMachine> Store<M> {
             return Err(error);
         }
         self.open_locked(&mut dir, Probation::default()).map(drop)
+    }
+
+    /// Records that the directory may be an old copy, whether the store is open, closed or not started yet. Blocks.
+    pub fn suspect(&self) -> Result<()> {
+        let Some(info) = self.info.get() else { return Ok(()) };
+        let marked = mark_suspect(&info.data);
+        // A replica that is being opened may have missed the mark.
+        let _opened = self.dir.lock();
+        if let Ok(replica) = self.replica() {
+            replica.suspect();
+        }
+        marked
     }
 
     /// Makes the directory of a closed store empty and anonymous. Blocks.

@@ -363,6 +363,7 @@ impl Worker {
             sync_us: stats.health.sync_us,
             cpu_wait_percent: stats.health.cpu.waiting,
             is_slow_leader: stats.role == "leader" && stats.health.bottleneck.is_some(),
+            awaits_witnesses: stats.awaits_witnesses,
             failing_requests: router.failing_requests(),
             cross_slot_error: router.cross_slot_error(),
             peers: if self.shared.is_server() { self.configured_masters().len() } else { 0 },

@@ -122,6 +122,8 @@ pub enum Job<S, B> {
     Relocate(Vec<Relocation>, Sender<()>),
     SetMembership(DesiredMembership),
     SetRegisteredRuns(std::collections::BTreeMap<u64, Run>),
+    /// The disk may be an old copy.
+    Suspect,
     /// Transfers leadership, and then notifies the sender.
     Leave(Sender<()>),
     Close(Sender<S>),

@@ -45,6 +45,8 @@ pub struct ReplicaStats {
     pub in_contact: Vec<u32>,
     /// Whether this member has just started, and waits to hear from the others.
     pub is_on_probation: bool,
+    /// Whether this member elects nobody, because its disk may be an old copy and another member is unreachable.
+    pub awaits_witnesses: bool,
     pub is_disk_full: bool,
     pub health: Health,
     pub free_bytes: Option<u64>,

@@ -7,6 +7,7 @@ use catstore_harness::{
     Node, Rng, TestEnv, WAIT_TIMEOUT, copy_dir, free_port, sleep_ms, slot_counts, wait_until,
 };
 use parking_lot::Mutex;
+use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 struct Peers {
@@ -265,6 +266,71 @@ fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
     first.restart();
     others[1].wait_ready();
     others[1].assert_value("key", "value");
+}
+
+#[test]
+fn worker_waits_for_its_witness_if_only_the_masters_notice_a_rollback() {
+    let peers = Peers::new();
+    // With the default --dead-after, no member is removed meanwhile.
+    let list = peers.ports.map(|port| port.to_string()).join(",");
+    let launch = |port, args: &[&str]| {
+        peers.env.node_spec("server", port, args).with_option("--peers", &list).launch()
+    };
+    let founders = ready(peers.ports.map(|port| launch(port, &[])));
+    let run = |args: &[&str]| {
+        peers.env.run_at(&founders[0], args).assert_exit(0);
+    };
+    let [mut witness, mut copied, mut other] =
+        ready([(); 3].map(|()| launch(free_port(), &["--group", "b"])));
+    run(&["status", "--wait"]);
+    let copy = copied.data.with_extension("copy");
+    copied.signal(Signal::STOP);
+    copy_dir(&copied.data, &copy);
+    copied.signal(Signal::CONT);
+    run(&["database", "create", "later"]);
+    let epoch = |server: &Node| server.get("/cluster").json()["epoch"].as_u64();
+    let later = epoch(&founders[0]);
+    wait_until("the copy is old", || (epoch(&copied) >= later).then_some(()));
+    other.stop();
+    witness.kill();
+    wipe(&mut copied);
+    std::fs::rename(&copy, &copied.data).unwrap();
+
+    // The suspicion outlasts the old master, and the replica that was told of it.
+    let mut suspect = copied.spec.launch();
+    suspect.wait_for_log("joining the masters again");
+    run(&["close", &copied.address()]);
+    run(&["open", &copied.address()]);
+    let is_waiting = || (copied.get("/worker").json()["awaits_witnesses"] == true).then_some(());
+    wait_until("the worker waits", is_waiting);
+
+    let _others = ready([witness.spec.launch(), other.spec.launch()]);
+    suspect.wait_ready();
+    wait_until("the suspicion ends", || (!copied.worker_dir().join("SUSPECT").exists()).then_some(()));
+}
+
+#[test]
+fn promotion_ends_the_wait_for_a_lost_witness() {
+    let peers = Peers::new();
+    let [mut lost, mut suspect, mut lagging] = peers.start();
+    lagging.stop();
+    lost.put("key", "value");
+    lost.kill();
+    suspect.kill();
+
+    // Its worker is intact, and has the only copy of the key, but cannot know that.
+    std::fs::write(suspect.data.join("master/OUTDATED"), "").unwrap();
+    let mut servers = [suspect.spec.launch(), lagging.spec.launch()];
+    servers[0].wait_for_log("waits for every other member");
+    let advice = format!("promote {} --accept-data-loss", suspect.address());
+    wait_until("the status advises a promotion", || {
+        let status = peers.env.run_at(&lagging, &["status"]).text();
+        (status.contains("may be an old copy") && status.contains(&advice)).then_some(())
+    });
+    peers.env.run_at(&lagging, &advice.split(' ').collect::<Vec<_>>()).assert_exit(0);
+    servers[0].wait_ready();
+    servers[0].assert_value("key", "value");
+    servers[1].wait_for_log("copied group 0");
 }
 
 #[test]

@@ -8,6 +8,8 @@
 //! - A member that starts is on *probation*: it takes no part until the others have answered, or are unreachable.
 //! - It is *outdated* if another has seen a later state of it.
 //! - It elects nobody who lacks what a reachable member has. This covers witnesses that have restarted.
+//! - If its host takes its disk for an old copy, it is *suspect* until it has caught up with a leader. Any other member
+//!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable.
 //! - Members whose committed entries conflict ignore each other. The one that meets a leader of the other history has
 //!   *diverged*.
 //!
@@ -44,6 +46,7 @@ pub(super) struct Contacts {
     /// the replay of the log nor a pause of the process.
     listened_ms: u64,
     has_passed_probation: bool,
+    is_suspect: bool,
     is_greeting_due: bool,
 }
 
@@ -123,6 +126,24 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     pub fn is_on_probation(&self) -> bool {
         !self.contacts.has_passed_probation
+    }
+
+    /// Makes this member suspect, until a tick finds that it has caught up with a leader.
+    pub fn suspect(&mut self) {
+        self.contacts.is_suspect = true;
+    }
+
+    pub fn is_suspect(&self) -> bool {
+        self.contacts.is_suspect
+    }
+
+    /// Returns whether this member elects nobody, because it is suspect and another one is unreachable.
+    pub fn awaits_witnesses(&self, now: u64) -> bool {
+        if !self.is_suspect() {
+            return false;
+        }
+        let reachable = self.in_contact(now);
+        self.others().iter().any(|id| !reachable.contains(id) && !self.is_removed(*id))
     }
 
     /// Returns the members of the same history that this one has recently heard from.
@@ -234,13 +255,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Returns whether a member whose log ends at `last` may get this member's vote.
     pub(super) fn may_elect(&self, now: u64, last: Position) -> bool {
-        let is_patient =
-            self.fresh.at.is_none() && self.contacts.listened_ms < self.config.probation.millis + PATIENCE_MS;
+        let is_patient = self.is_suspect()
+            || self.fresh.at.is_none()
+                && self.contacts.listened_ms < self.config.probation.millis + PATIENCE_MS;
         let has_more = |(id, Contact { header, .. }): (u64, &Contact)| {
             last.is_behind(header.commit)
                 || is_patient && last.is_behind(header.last) && self.core.membership().voters.contains(&id)
         };
-        !self.is_on_probation() && !self.reachable(now).any(has_more)
+        !self.is_on_probation() && !self.awaits_witnesses(now) && !self.reachable(now).any(has_more)
     }
 
     /// Returns the members that this one greets. Learners have nothing to say to each other.
@@ -252,13 +274,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         members.copied().filter(|id| *id != self.core.id()).collect()
     }
 
+    fn is_removed(&self, id: u64) -> bool {
+        self.desired.as_ref().is_some_and(|desired| desired.removed.contains(&id))
+    }
+
     pub(super) fn end_probation_if_due(&mut self, now: u64) {
         if !self.is_on_probation() {
             return;
         }
         let others = self.others();
-        let is_removed = |id| self.desired.as_ref().is_some_and(|desired| desired.removed.contains(id));
-        let have_answered = others.iter().all(|id| self.contacts.heard.contains_key(id) || is_removed(id));
+        let have_answered =
+            others.iter().all(|id| self.contacts.heard.contains_key(id) || self.is_removed(*id));
         let is_listening =
             others.is_empty() && self.contacts.listened_ms < self.config.probation.alone_millis;
         self.contacts.has_passed_probation = self.core.last_index() == 0
@@ -274,6 +300,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     pub(super) fn tick_contacts(&mut self, now: u64, elapsed_ms: u64) {
         self.contacts.listened_ms += if self.has_applied_committed() { elapsed_ms } else { 0 };
         self.contacts.is_greeting_due = true;
+        // The commit index of a new leader may be old, but an entry of its term follows all that were acknowledged.
+        if self.is_suspect() && self.fresh.at.is_some() && self.watermark().1 > 0 {
+            self.contacts.is_suspect = false;
+        }
         self.end_probation_if_due(now);
     }
 

@@ -257,6 +257,34 @@ fn member_with_the_only_copy_of_a_write_stops_when_it_meets_the_other_history() 
 }
 
 #[test]
+fn suspect_member_waits_for_its_witness() {
+    let mut group = Group::converged(3);
+    group.commit(0);
+    let snapshot = group.disks[&2].snapshot(2);
+    group.isolated.insert(3);
+    group.put(1, 7);
+    assert!(matches!(group.response(7), Some(Ok(Reply::Stored { .. }))));
+
+    // Only member 1 has the write now. It keeps crashing before it can be elected.
+    group.isolated.clear();
+    group.restart(2, snapshot);
+    group.members.get_mut(&2).unwrap().suspect();
+    for _ in 0..3 {
+        group.members.remove(&1);
+        for _ in 0..60_000 / TICK_MS {
+            group.tick();
+            assert!(!group.is_leader(2) && !group.is_leader(3));
+        }
+        group.restart(1, group.disks[&1].snapshot(1));
+        group.ticks_until(|group| group.members[&2].in_contact(group.now).contains(&1));
+    }
+
+    group.commit(0);
+    assert_eq!(group.members[&2].machine().publish().keys, 1);
+    assert!(!group.members[&2].is_suspect());
+}
+
+#[test]
 fn old_copy_does_not_lead_after_a_long_replay() {
     let mut group = Group::configured(1, |config| config);
     group.commit(1);

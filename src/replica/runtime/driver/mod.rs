@@ -65,6 +65,8 @@ pub struct Dependencies {
     pub reserve: u64,
     /// Durably records that the member must not be opened again.
     pub quarantine: Box<dyn Fn(Quarantine) -> Result<()> + Send>,
+    /// Removes the record that the member is suspect.
+    pub clear_suspect: Box<dyn Fn() -> Result<()> + Send>,
 }
 
 /// Starts the replica thread for `member`.
@@ -383,6 +385,7 @@ where
             Job::Relocate(relocations, done) => self.relocations.push((relocations, done)),
             Job::SetMembership(desired) => member.set_desired_membership(desired),
             Job::SetRegisteredRuns(runs) => member.set_registered_runs(runs),
+            Job::Suspect => member.suspect(),
             Job::Leave(done) => {
                 member.leave(now_ms());
                 self.leaving = Some(done);
@@ -514,7 +517,11 @@ where
             self.member.wait_for_tasks();
         }
         self.member.set_cpu_health(cpu_health());
+        let was_suspect = self.member.is_suspect();
         self.member.tick(now);
+        if was_suspect && !self.member.is_suspect() {
+            (self.environment.clear_suspect)()?;
+        }
         let free = (self.environment.free_space)();
         let mut space = DiskAdmission::new(free, self.environment.reserve);
         let is_disk_exhausted = space.admit(0, false).is_err();
@@ -592,6 +599,7 @@ where
         stats.learners = indices(&core.membership().learners);
         stats.active = if core.is_leader() { indices(&core.active(now_ms())) } else { Vec::new() };
         stats.is_on_probation = self.member.is_on_probation();
+        stats.awaits_witnesses = self.member.awaits_witnesses(now_ms());
     }
 
     fn publish_health(&self, now: u64, free_bytes: Option<u64>) {

@@ -52,6 +52,7 @@ fn environment(transport: Arc<dyn PeerTransport>, free: Arc<AtomicU64>) -> Depen
         free_space: free,
         reserve: 64 << 20,
         quarantine: Box::new(|_| Ok(())),
+        clear_suspect: Box::new(|| Ok(())),
     }
 }
 

@@ -18,7 +18,7 @@ use crate::replica::raft::member::Member;
 use crate::replica::raft::outputs::{MemberConfig, Probation};
 use crate::replica::raft::queue::overloaded;
 use crate::replica::raft::snapshot::{self, Offer, SnapshotName};
-use crate::store::data_dir::{DataDir, Stores, available_space, quarantine};
+use crate::store::data_dir::{DataDir, Stores, available_space, clear_suspect, quarantine};
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::identity::NodeKind;
 use crate::store::log::{LogRead, SegmentLog};
@@ -114,9 +114,13 @@ impl<M: StateMachine> Replica<M> {
             probation,
             ..MemberConfig::new(sender.id, sender.incarnation, random_u64()?, now_ms())
         };
-        let member =
+        let mut member =
             Member::open(member_config, config, log, state).map_err(|error| with_path(error, &path))?;
+        if data_dir.is_suspect() {
+            member.suspect();
+        }
         let disk = path.clone();
+        let suspect = path.clone();
         let directory = path.clone();
         let environment = Dependencies {
             transport: options.transport.clone(),
@@ -124,6 +128,7 @@ impl<M: StateMachine> Replica<M> {
             free_space: Box::new(move || available_space(&disk).ok()),
             reserve: options.reserve,
             quarantine: Box::new(move |reason| quarantine(&directory, reason)),
+            clear_suspect: Box::new(move || clear_suspect(&suspect)),
         };
         let inbox = driver::start(member, environment)?;
         Ok(Arc::new(Replica {
@@ -614,6 +619,11 @@ impl<M: StateMachine> Replica<M> {
             .into_iter()
             .map(|(index, entry)| (raft_id(*index), Run { starts: entry.start_count, id: entry.run_id }));
         self.inbox.post(Job::SetRegisteredRuns(runs.collect()));
+    }
+
+    /// Tells this member that its directory has been [marked](crate::store::data_dir::mark_suspect) since it was opened.
+    pub fn suspect(&self) {
+        self.inbox.post(Job::Suspect);
     }
 
     /// Returns the number of times the data directory has been opened, or 0 once the replica is closed.
