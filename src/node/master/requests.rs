@@ -6,8 +6,8 @@
 
 use super::{Master, rejection_error};
 use crate::api::{
-    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, RebalanceRequest, RemovalReason,
-    WorkerReport,
+    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, Quarantine, RebalanceRequest,
+    RemovalReason, WorkerReport,
 };
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
@@ -41,7 +41,7 @@ pub(super) struct LeadingMaster<'a> {
 impl<'a> LeadingMaster<'a> {
     /// Fails with `NotLeader` or `NoQuorum` unless this master is the leader, and with `Starting` during startup.
     pub(super) fn new(master: &'a Master, deadline: Instant) -> Result<LeadingMaster<'a>> {
-        let replica = master.store.replica()?;
+        let replica = master.store.replica().map_err(own_failure)?;
         match replica.leader() {
             Leader::Local => master.check_started().map(|()| LeadingMaster { master, replica, deadline }),
             Leader::Remote(leader) => {
@@ -70,7 +70,7 @@ impl<'a> LeadingMaster<'a> {
 
     /// Submits a command, and makes its result visible on this node.
     async fn submit(&self, command: TopologyCommand) -> Result<TopologyReply> {
-        let reply = self.replica.submit(command, self.deadline).await??;
+        let reply = self.replica.submit(command, self.deadline).await.map_err(own_failure)??;
         self.master.refresh();
         Ok(reply)
     }
@@ -91,6 +91,16 @@ impl<'a> LeadingMaster<'a> {
     fn plan(&self, rebalance: Option<RebalanceOptions>) -> Plan {
         planning::plan(&self.master.topology(), &self.master.group_reports(), rebalance)
     }
+}
+
+/// Converts an error of this master's replica for a caller, which would take the code of a quarantine for a verdict on
+/// its own directory.
+fn own_failure(error: Error) -> Error {
+    if Quarantine::of(&error).is_none() {
+        return error;
+    }
+    Error::new(ErrorCode::Closed, format!("this master has stopped: {}", error.detail()))
+        .hint("use another master")
 }
 
 /// Registers a new or restarted node.

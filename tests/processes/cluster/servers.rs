@@ -3,6 +3,7 @@
 use catstore_harness::group::{role, wait_until_all_vote};
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::slow_faults::{set_sync_delay, with_slowable_disk};
 use catstore_harness::{
     Node, Rng, TestEnv, WAIT_TIMEOUT, copy_dir, free_port, sleep_ms, slot_counts, wait_until,
 };
@@ -307,6 +308,25 @@ fn worker_waits_for_its_witness_if_only_the_masters_notice_a_rollback() {
     let _others = ready([witness.spec.launch(), other.spec.launch()]);
     suspect.wait_ready();
     wait_until("the suspicion ends", || (!copied.worker_dir().join("SUSPECT").exists()).then_some(()));
+}
+
+#[test]
+fn outdated_master_does_not_pass_its_verdict_on_to_a_worker() {
+    let peers = Peers::new();
+    let mut servers =
+        ready(peers.ports.map(|port| with_slowable_disk(&peers.env, peers.spec(port, &[])).launch()));
+    servers.iter_mut().for_each(Node::kill);
+    let server = &servers[0];
+
+    // After an unconfirmed start, the worker registers without a sync, while the master still records its verdict.
+    let mut unconfirmed = server.spec.launch();
+    unconfirmed.wait_for_log("heartbeat failed");
+    unconfirmed.kill();
+    std::fs::write(server.data.join("master/OUTDATED"), "").unwrap();
+    set_sync_delay(server, 500);
+    let restarted = server.spec.launch();
+    restarted.wait_for_log("heartbeat failed");
+    assert!(!server.worker_dir().join("OUTDATED").exists());
 }
 
 #[test]
