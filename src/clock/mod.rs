@@ -28,6 +28,11 @@ pub fn wall_clock_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+/// Like [`wall_clock_ms`], in microseconds.
+pub fn wall_clock_us() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+}
+
 /// Returns [`now_ms`] and [`wall_clock_ms`] as of the same moment, even if the thread is preempted between them.
 pub fn read_both() -> (u64, u64) {
     loop {

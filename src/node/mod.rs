@@ -125,6 +125,7 @@ impl Node {
             long: kv::Limits::long(options.transactions),
             scripts,
             notify_flags: Arc::clone(&shared.routes.notify_flags),
+            random_seed: crate::system::random_u64()?,
             ..kv::Config::default()
         };
         let roles = Arc::new(Roles::new(&shared, &keyspace)?);

@@ -104,7 +104,8 @@ impl StateMachine for Keyspace {
             config: Arc::new(config.clone()),
             pins: Arc::default(),
             evictor: Arc::default(),
-            random_draws: Arc::default(),
+            random_draws: Arc::new(config.random_seed.into()),
+            last_unique_us: Arc::default(),
             rows_read: Arc::default(),
         };
         Ok(Keyspace {

@@ -36,6 +36,9 @@ pub struct Counters {
     pub session_clock: u64,
     /// The number of keys that the group has ever removed or replaced because their TTL had passed.
     pub expired: u64,
+    /// The last [unique time](crate::kv::Txn::unique_time_us) before this entry, in microseconds on the group clock.
+    /// The next leader continues after it, even if its clock is behind.
+    pub last_unique_us: u64,
     /// See [`GroupTime::wall_offset`].
     pub wall_offset: i64,
 }
@@ -86,7 +89,7 @@ impl Counters {
         self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
     }
 
-    fn unsigned_fields(&mut self) -> [&mut u64; 12] {
+    fn unsigned_fields(&mut self) -> [&mut u64; 13] {
         let Counters {
             index,
             term,
@@ -100,6 +103,7 @@ impl Counters {
             unreferenced_bytes,
             session_clock,
             expired,
+            last_unique_us,
             wall_offset: _,
         } = self;
         [
@@ -115,6 +119,7 @@ impl Counters {
             unreferenced_bytes,
             session_clock,
             expired,
+            last_unique_us,
         ]
     }
 }

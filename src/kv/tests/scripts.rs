@@ -59,6 +59,38 @@ fn check(cases: &[(&str, &str)]) {
     assert!(failures.is_empty(), "{failures:#?}");
 }
 
+#[test]
+fn time_and_random_numbers_are_fresh_in_each_script() {
+    let call = script(
+        "local time, again = redis.call('time'), redis.call('time') assert(time[2] == again[2]) \
+         redis.call('incr', 'calls') return {time[1] * 1e6 + time[2], math.random(2^52)}",
+    );
+    let mut group = group();
+    let mut times = Vec::new();
+    let mut numbers = std::collections::BTreeSet::new();
+    for round in 0..20 {
+        // The clock stands still in most rounds, also when another leader takes over.
+        if round % 4 == 0 {
+            group.clock += 1;
+        }
+        if round % 3 == 0 {
+            let config =
+                Config { random_seed: round << 32, ..Config::clone(&group.machine.publish().config) };
+            group.machine = Keyspace::load(&*group.generations.live(), &config).unwrap();
+        }
+        for result in group.submit(&pipeline(vec![call.clone(); 50])).results {
+            let reply = result.unwrap().into_reply();
+            let Reply::Array(parts) = &reply else { panic!("{reply:?}") };
+            let [Reply::Integer(time), Reply::Integer(number)] = parts[..] else { panic!("{reply:?}") };
+            assert_eq!(time as u64 / 1000, group.clock);
+            times.push(time);
+            numbers.insert(number);
+        }
+    }
+    assert!(times.is_sorted_by(|earlier, later| earlier < later), "{times:?}");
+    assert_eq!((times.len(), numbers.len()), (1000, 1000));
+}
+
 /// The handler ignores that the script is read-only, like a write that `is_read` has forgotten.
 #[test]
 fn read_that_writes_fails_and_changes_nothing() {

@@ -107,6 +107,8 @@ pub struct Config {
     pub rejected_at: Arc<Mutex<BTreeMap<u8, u64>>>,
     /// The number of keys whose last read is remembered for eviction. Each takes 8 bytes.
     pub remembered_reads: usize,
+    /// Keeps replicas from drawing the same random numbers.
+    pub random_seed: u64,
 }
 
 /// The names of the databases, as this node knows them. Only error messages use them.
@@ -194,6 +196,7 @@ impl Default for Config {
             database_names: Arc::default(),
             rejected_at: Arc::default(),
             remembered_reads: 1 << 20,
+            random_seed: 0,
         }
     }
 }
@@ -238,4 +241,6 @@ pub struct ScriptScope {
     pub database: u8,
     /// Whether commands that write are rejected.
     pub read_only: bool,
+    /// The result of the first `TIME`, in Unix microseconds. As in Redis, the time stands still during a script.
+    pub time_us: Option<u64>,
 }

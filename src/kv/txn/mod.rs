@@ -292,6 +292,19 @@ impl<'a> Txn<'a> {
         self.now().saturating_add_signed(self.wall_clock_offset())
     }
 
+    /// Returns the wall-clock time in Unix microseconds. Each call returns a later time than the calls before it in
+    /// this group, unless the wall clock is set back. Applications use such a time as an ID.
+    pub fn unique_time_us(&self) -> u64 {
+        // The group clock has whole milliseconds. A random start within the millisecond makes it unlikely that two
+        // groups return the same time, and leaves room for the later calls.
+        let start = self.now() * 1000 + self.random() % 500;
+        let earliest = start.max(self.counters().last_unique_us + 1);
+        let last = &self.environment.applied.last_unique_us;
+        last.fetch_max(earliest - 1, Ordering::Relaxed);
+        let unique = last.fetch_add(1, Ordering::Relaxed) + 1;
+        unique.saturating_add_signed(self.wall_clock_offset() * 1000)
+    }
+
     /// Returns a pseudo-random number (SplitMix64). It is reproducible in the simulator and is not
     /// cryptographically secure.
     pub fn random(&self) -> u64 {
@@ -673,18 +686,15 @@ impl<'a> Txn<'a> {
 
     /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
     pub fn clear(&mut self) {
-        let Counters { index, term, version, clock, sessions, session_clock, expired, wall_offset, .. } =
-            *self.counters();
+        let index = self.counters().index;
         *self.counters_mut() = Counters {
-            index,
-            term,
-            version: version + 1,
-            clock,
-            sessions,
-            session_clock,
-            expired,
-            wall_offset,
-            ..Counters::default()
+            version: self.counters().version + 1,
+            keys: 0,
+            bytes: 0,
+            expiring: 0,
+            unreferenced: 0,
+            unreferenced_bytes: 0,
+            ..*self.counters()
         };
         self.migrations_mut().mark_purged();
         self.control_mut().cleared_at = index + 1;

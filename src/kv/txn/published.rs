@@ -27,8 +27,10 @@ pub struct Published {
     pub config: Arc<Config>,
     pub pins: Arc<ChunkPins>,
     pub evictor: Arc<Evictor>,
-    /// The number of calls to [`super::Txn::random`] on this replica.
+    /// [`Config::random_seed`] plus the number of calls to [`super::Txn::random`] on this replica.
     pub random_draws: Arc<AtomicU64>,
+    /// The last [unique time](super::Txn::unique_time_us) of this replica, in microseconds on the group clock.
+    pub last_unique_us: Arc<AtomicU64>,
     /// The number of rows that reads from snapshots have visited on this replica.
     pub rows_read: Arc<AtomicU64>,
 }

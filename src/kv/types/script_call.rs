@@ -112,8 +112,8 @@ impl ScriptCall {
                 Ok(Reply::Ok)
             }
             ScriptCall::Time => {
-                let now = txn.wall_clock();
-                let parts = [now / 1000, now % 1000 * 1000];
+                let now = *scope.time_us.get_or_insert_with(|| txn.unique_time_us());
+                let parts = [now / 1_000_000, now % 1_000_000];
                 Ok(Reply::Array(parts.map(|part| Reply::Bytes(part.to_string().into())).into()))
             }
             ScriptCall::Keys(pattern) => keys(txn, scope.database, pattern),

@@ -30,6 +30,7 @@ use crate::replica::{
 };
 use crate::store::keys;
 use std::borrow::Cow;
+use std::sync::atomic::Ordering;
 
 /// An entry is allocated with the size of the previous one, up to this many bytes.
 const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
@@ -251,7 +252,9 @@ impl<'a> Batch<'a> {
         if cleared || *self.state.control != *applied.control {
             append(&keys::CONTROL_ROW, Some(&self.state.control.encode()?))?;
         }
-        append(&keys::COUNTERS_ROW, Some(&self.state.counters.encode()))
+        let counters = &mut self.state.counters;
+        counters.last_unique_us = counters.last_unique_us.max(applied.last_unique_us.load(Ordering::Relaxed));
+        append(&keys::COUNTERS_ROW, Some(&counters.encode()))
     }
 }
 

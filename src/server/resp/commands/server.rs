@@ -6,7 +6,7 @@ use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::api::DatabasePolicy;
 use crate::api::slots::DATABASE_COUNT;
-use crate::clock::wall_clock_ms;
+use crate::clock::wall_clock_us;
 use crate::kv::types::args::{Args, excerpt, wrong_arity};
 use crate::kv::types::info::{
     REDIS_VERSION, eviction_policy, format_section, keyspace_info, limit_info, memory_info, selects_section,
@@ -136,8 +136,8 @@ fn latency(session: &mut Session, args: &Args<'_>) -> CommandResult {
 }
 
 fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
-    let now = wall_clock_ms();
-    Ok(Reply::Array(vec![bulk((now / 1000).to_string()), bulk((now % 1000 * 1000).to_string())]))
+    let now = wall_clock_us();
+    Ok(Reply::Array(vec![bulk((now / 1_000_000).to_string()), bulk((now % 1_000_000).to_string())]))
 }
 
 /// Changes `notify-keyspace-events` in the whole cluster, or the slow log of this node. Another setting is accepted only
@@ -282,7 +282,7 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             std::process::id(),
             node.info().map_or(0, |info| info.instance_id),
             own_port(session),
-            wall_clock_ms() * 1000,
+            wall_clock_us(),
             node.started_at.elapsed().as_secs(),
             node.started_at.elapsed().as_secs() / 86_400,
         ),
