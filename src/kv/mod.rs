@@ -49,7 +49,9 @@ pub use eval::{
     Response, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
     read_until_cancelled, too_expensive_for_a_reader,
 };
-pub use model::migrations::{InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
+pub use model::migrations::{
+    Departure, InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition,
+};
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{
     ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, ControlState, Cost, Counters, DatabaseCounts,

@@ -10,7 +10,6 @@ use crate::kv::{self, Command, Outcome, Reply, Transaction};
 use crate::limits::pools;
 use futures_util::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The number of groups that receive a catalog at a time.
@@ -101,9 +100,9 @@ impl Router {
 
         // A migration carries the catalog, so a slot is done once any of its owners has confirmed.
         let mut missing = owner.slots();
-        let mut new_owners = BTreeSet::new();
+        let mut departures = Vec::new();
         loop {
-            let groups = &self.groups_owning(&missing)? | &std::mem::take(&mut new_owners);
+            let groups = self.groups_owning_after(&missing, &std::mem::take(&mut departures))?;
             let copies = stream::iter(groups).map(|group| self.install(owner, &catalog, group, deadline));
             let results: Vec<_> = copies.buffer_unordered(CONCURRENT_COPIES).collect().await;
             let mut failure = Error::new(ErrorCode::Migrating, "slots kept migrating");
@@ -111,7 +110,7 @@ impl Router {
                 match result {
                     Ok(status) => {
                         missing = missing.difference(&status.slots);
-                        new_owners.extend(status.migrated_to);
+                        departures.extend(status.departure);
                     }
                     Err(error) => failure = error,
                 }

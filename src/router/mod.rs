@@ -56,7 +56,7 @@ use crate::api::{ClusterView, FailingRequests, SlotSet};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
-use crate::kv::{Keyspace, RequestLimits, Response, ScanCursors, TransactionLimits};
+use crate::kv::{Departure, Keyspace, RequestLimits, Response, ScanCursors, TransactionLimits};
 use crate::limits::pools;
 use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
 use crate::rpc;
@@ -291,6 +291,19 @@ impl Router {
             }
             Ok(groups)
         })
+    }
+
+    /// Like [`Router::groups_owning`], and adds the groups that have received any of `slots` in `departures` that this
+    /// node has not heard of otherwise.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Router::groups_owning`].
+    pub fn groups_owning_after(&self, slots: &SlotSet, departures: &[Departure]) -> Result<BTreeSet<u32>> {
+        let view = self.host.view();
+        let mut groups = self.groups_owning(slots)?;
+        groups.extend(departures.iter().filter_map(|departure| departure.new_owner(slots, &view)));
+        Ok(groups)
     }
 
     /// Returns the other members of `group`: the presumed leader first, and unresponsive ones last.

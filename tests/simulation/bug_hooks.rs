@@ -200,9 +200,8 @@ impl World {
         }
         let Some((_, process)) = self.workers.process(id) else { return };
         let published = &process.live.published;
-        let is_reacquired = |slot| {
-            published.control.migrations.new_owner_of(slot).is_some() && published.check_serves(slot).is_ok()
-        };
+        let Some(departure) = published.control.migrations.departure() else { return };
+        let is_reacquired = |slot| departure.slots.contains(slot) && published.check_serves(slot).is_ok();
         let Some(key) = (0..keys::KEY_COUNT).map(keys::key).find(|key| is_reacquired(slot(key))) else {
             return;
         };

@@ -127,6 +127,7 @@ impl World {
                 client.needs_route_refresh = false;
                 if process.live.published.version() > client.view.version() {
                     client.view = process.live.published.view();
+                    crate::routes::tamper_with_view(sys.bug, &mut client.view);
                 }
             }
         }
@@ -666,7 +667,7 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
 }
 
 /// Returns the router's view of worker `id`, or `None` if the worker is not running.
-fn local_member(workers: &Nodes<Instrumented>, id: u64) -> Option<LocalMember<'_>> {
+pub fn local_member(workers: &Nodes<Instrumented>, id: u64) -> Option<LocalMember<'_>> {
     let (node, process) = workers.process(id)?;
     let leader = if process.status.role == RaftRole::Leader {
         Leader::Local

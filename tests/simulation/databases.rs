@@ -20,7 +20,7 @@ use catstore_client::api::slots::{database_slot, database_slots, stored_key};
 use catstore_client::api::{DatabasePolicy, DatabaseSettings};
 use std::collections::BTreeMap;
 
-const NUMBERS: [u8; 2] = [1, 254];
+pub const NUMBERS: [u8; 2] = [1, 254];
 const KEPT: &str = "kept";
 const MAX_VALUE_BYTES: u64 = 100;
 /// No transaction adds more than this to a database.
@@ -127,7 +127,10 @@ pub fn check_sizes(view: &dyn View, published: &Published) -> Result<(), String>
 impl World {
     /// Starts the workload, unless the run is meant to prove another checker.
     pub fn start_databases(&mut self) {
-        if matches!(self.sys.bug, Bug::None | Bug::StalePolicyWins | Bug::PolicyNotMigrated) {
+        if matches!(
+            self.sys.bug,
+            Bug::None | Bug::StalePolicyWins | Bug::PolicyNotMigrated | Bug::DepartureOutlivesView
+        ) {
             self.sys.after(3 * SECOND, World::use_databases);
         }
     }

@@ -111,10 +111,12 @@ pub enum Bug {
     StalePolicyWins,
     /// A database migrates without its policy and its count of evicted keys.
     PolicyNotMigrated,
+    /// A router trusts the last migration of a group more than a view that is newer.
+    DepartureOutlivesView,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 52] = [
+const BUGS: [(Bug, &str); 53] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -167,6 +169,7 @@ const BUGS: [(Bug, &str); 52] = [
     (Bug::PageLeaked, ""),
     (Bug::StalePolicyWins, ""),
     (Bug::PolicyNotMigrated, "migrations"),
+    (Bug::DepartureOutlivesView, "migrations"),
 ];
 
 /// Maximum number of seeds to try per bug.

@@ -16,6 +16,7 @@
 //! - `collection_workload`, `collection_model`, `collection_rows` and `scripts` cover the other data types,
 //!   blocking commands and Lua.
 //! - `databases` covers size limits, eviction and the moves of databases.
+//! - `routes` checks that every worker reaches every database after those moves.
 //! - `faults` injects failures according to the seed's entry in `profiles`. `rollback` restores old disks.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
 //! - `watcher` follows changes through `watch_feed`, and `change_history` checks the delivered events.
@@ -44,6 +45,7 @@ mod operator;
 mod outgoing_leader;
 mod profiles;
 mod rollback;
+mod routes;
 mod runner;
 mod scripts;
 mod serializability;

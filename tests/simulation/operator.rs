@@ -15,7 +15,7 @@ use catstore::internals::node::topology::{self, TopologyMachine};
 use catstore::internals::replica::raft::envelope::{MASTERS, Run, Sender};
 use catstore::internals::replica::{RaftRole, StateMachine};
 use catstore_client::api::slots::SlotTable;
-use catstore_client::api::{NodeEntry, WorkerReport};
+use catstore_client::api::{ClusterView, NodeEntry, NodeState, WorkerReport};
 use catstore_client::error::Result;
 use std::collections::BTreeMap;
 
@@ -49,6 +49,8 @@ pub struct Operator {
     dead_after: u64,
     /// Whether a node is down and may be declared permanently lost.
     pub loss_pending: bool,
+    /// The newest view that a master has sent to a worker.
+    pub newest_view: ClusterView,
 }
 
 impl Operator {
@@ -56,7 +58,16 @@ impl Operator {
         let tasks = BTreeMap::new();
         let heartbeats = BTreeMap::new();
         let last_seen = BTreeMap::new();
-        Operator { tasks, last_task_id: 0, heartbeats, last_seen, dead_after, loss_pending: false }
+        let newest_view = ClusterView::default();
+        Operator {
+            tasks,
+            last_task_id: 0,
+            heartbeats,
+            last_seen,
+            dead_after,
+            loss_pending: false,
+            newest_view,
+        }
     }
 
     /// Whether no node is joining, being replaced, being drained, or about to be declared lost.
@@ -305,6 +316,10 @@ impl World {
         let group = report.group;
         self.operator.heartbeats.insert((master, index), (now, report));
         let view = topology.view();
+        if view.epoch > self.operator.newest_view.epoch {
+            self.operator.newest_view = view.clone();
+        }
+        self.check_routes(worker);
         // A removed member keeps running until its group has dropped it, unless the group was dissolved.
         let live_reports =
             self.operator.reports_at(now, master).filter(|(_, alive)| *alive).map(|(report, _)| report);

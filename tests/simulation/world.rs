@@ -154,7 +154,7 @@ impl World {
         for _ in 0..self.sys.between(0, 2) {
             self.submit_task(Task::JoinMaster { replace: None });
         }
-        let groups = if self.profile.name == "migrations" { self.sys.between(2, 3) } else { 1 };
+        let groups = if self.profile.name == "migrations" { self.sys.between(2, 4) } else { 1 };
         (0..groups).for_each(|_| self.submit_task(Task::Join { group: None, replace: None }));
         let min = if groups > 1 { 1 } else { self.max_workers_per_group.min(3) };
         self.sys.after(2 * SECOND, move |world| {

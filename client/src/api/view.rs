@@ -116,6 +116,12 @@ impl ClusterView {
         (self.incarnation.max(1), self.epoch)
     }
 
+    /// Returns whether [`ClusterView::slots`] includes the outcome of the migration with this ID.
+    pub fn has_recorded(&self, migration: u64) -> bool {
+        let is_undecided = self.migrations.iter().any(|task| task.id == migration && !task.switched);
+        migration < self.next_migration_id && !is_undecided
+    }
+
     /// Returns the group that owns `key`.
     pub fn group_of_key(&self, key: &[u8]) -> Option<&GroupView> {
         self.slots.owner(slot(key)).and_then(|group| self.group(group))

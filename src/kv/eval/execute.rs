@@ -151,12 +151,9 @@ impl Response {
                 self.results.push(Err(Error::new(ErrorCode::BadRequest, error.text())))
             }
             Err(Failure::NotOwner(slot)) => {
-                let migrations = &applied.control.migrations;
-                self.stop = Some(Stop::NotOwner {
-                    slot,
-                    new_owner: migrations.new_owner_of(slot),
-                    is_whole: migrations.has_moved_database_of(slot),
-                });
+                let departure = applied.control.migrations.departure();
+                let departure = departure.filter(|departure| departure.slots.contains(slot)).map(Box::new);
+                self.stop = Some(Stop::NotOwner { slot, departure });
             }
             Err(Failure::Throttled) => self.stop = Some(Stop::Throttled),
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),

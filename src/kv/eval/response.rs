@@ -3,6 +3,7 @@
 use super::request::Transaction;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::migrations::Departure;
 use crate::kv::model::{Cost, Message, Outcome, Pin, Reply, WholeUse, not_owner};
 use crate::kv::txn::SharedAudience;
 use crate::kv::types::command::Command;
@@ -59,10 +60,8 @@ pub enum Stop {
     /// The next transaction accesses a slot that the group does not own.
     NotOwner {
         slot: u16,
-        /// The group that the slot was recently migrated to. The routing table may not reflect the migration yet.
-        new_owner: Option<u32>,
-        /// Whether the slot's whole database has moved there.
-        is_whole: bool,
+        /// Where the slot has gone, if it left in the group's latest migration.
+        departure: Option<Box<Departure>>,
     },
     /// A slot is frozen, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),

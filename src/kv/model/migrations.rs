@@ -1,7 +1,7 @@
 //! A group's replicated migration state.
 
-use crate::api::SlotSet;
-use crate::api::slots::{database_of_slot, database_slots, databases_of};
+use crate::api::slots::{database_slots, databases_of};
+use crate::api::{ClusterView, SlotSet};
 use serde::{Deserialize, Serialize};
 
 /// What a group knows about its migrations.
@@ -176,20 +176,15 @@ impl Migrations {
         self.outgoing_in(OutPhase::Frozen).map(|out| out.slots.clone()).unwrap_or_default()
     }
 
-    /// Returns `true` if the latest outgoing migration has moved all of the database that `slot` belongs to.
-    pub fn has_moved_database_of(&self, slot: u16) -> bool {
-        let slots = database_slots(database_of_slot(slot));
-        self.outgoing_in(OutPhase::Transferred).is_some_and(|out| out.slots.intersection(&slots) == slots)
-    }
-
     /// Returns `true` if changes to `slot` are recorded in the outbox.
     pub fn records_changes_to(&self, slot: u16) -> bool {
         self.outgoing_in(OutPhase::Transferring).is_some_and(|out| out.slots.contains(slot))
     }
 
-    /// Returns the group that received `slot` in the latest outgoing migration. The masters may not know yet.
-    pub fn new_owner_of(&self, slot: u16) -> Option<u32> {
-        self.outgoing_in(OutPhase::Transferred).filter(|out| out.slots.contains(slot)).map(|out| out.to)
+    /// Returns the latest outgoing migration, if it has moved its slots.
+    pub fn departure(&self) -> Option<Departure> {
+        let out = self.outgoing_in(OutPhase::Transferred)?;
+        Some(Departure { migration: out.id, slots: out.slots.clone(), to: out.to })
     }
 
     pub fn outgoing_in(&self, phase: OutPhase) -> Option<&Outgoing> {
@@ -275,9 +270,26 @@ impl Migrations {
     }
 }
 
-pub(crate) fn migrated_to(migrations: &Migrations) -> Option<u32> {
-    let outgoing = migrations.outgoing.as_ref()?;
-    migrations.new_owner_of(outgoing.slots.spans().first()?.first)
+/// A group's word that it has given slots to another group. It lets requests follow the slots until the masters have
+/// told every node.
+///
+/// The group repeats it until its next migration, however often the slots move on. It therefore counts only for a
+/// node whose view has not [recorded](ClusterView::has_recorded) the migration.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Departure {
+    /// The migration ID.
+    pub migration: u64,
+    /// The slots that have moved.
+    pub slots: SlotSet,
+    /// The group that received them.
+    pub to: u32,
+}
+
+impl Departure {
+    /// Returns the group that has received any of the `wanted` slots, unless `view` knows better.
+    pub fn new_owner(&self, wanted: &SlotSet, view: &ClusterView) -> Option<u32> {
+        (self.slots.overlaps(wanted) && !view.has_recorded(self.migration)).then_some(self.to)
+    }
 }
 
 /// An entry in the log of a migration's source group.
@@ -353,13 +365,12 @@ mod tests {
         assert!(
             !migrations.is_slot_frozen(3)
                 && migrations.records_changes_to(3)
-                && migrations.new_owner_of(3).is_none()
+                && migrations.departure().is_none()
         );
         set(&mut migrations, OutPhase::Transferred);
-        assert_eq!(
-            (migrations.new_owner_of(3), migrations.new_owner_of(10), migrations.active_id()),
-            (Some(1), None, Some(8))
-        );
+        let slots = SlotSet::from_spans([SlotSpan { first: 3, last: 9 }]);
+        assert_eq!(migrations.departure(), Some(Departure { migration: 7, slots, to: 1 }));
+        assert_eq!(migrations.active_id(), Some(8));
         assert!(migrations.needs_purge());
     }
 

@@ -1,7 +1,7 @@
 //! The replies that describe a whole group: pages of its keys, its key counts and the end of its log.
 
 use super::counters::DatabaseCounts;
-use super::migrations::OwnershipPeriod;
+use super::migrations::{Departure, OwnershipPeriod};
 use crate::api::slots::database_slots;
 use crate::api::{SlotSet, Usage};
 use crate::encoding::codec::Blob;
@@ -18,8 +18,8 @@ pub struct Page {
     pub after: Option<Blob>,
     /// The slots that the page covers.
     pub slots: SlotSet,
-    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
-    pub migrated_to: Option<u32>,
+    /// The slots that the group gave away last.
+    pub departure: Option<Departure>,
 }
 
 /// A key in a [`Page`].
@@ -60,8 +60,8 @@ pub struct GroupUsage {
     pub after: Option<Vec<u8>>,
     /// See [`Page::slots`].
     pub slots: SlotSet,
-    /// See [`Page::migrated_to`].
-    pub migrated_to: Option<u32>,
+    /// The slots that the group gave away last.
+    pub departure: Option<Departure>,
 }
 
 impl GroupUsage {
@@ -83,8 +83,8 @@ pub struct GroupCounts {
     pub databases: DatabaseCounts,
     /// The slots that the group owned when the keys were counted.
     pub slots: SlotSet,
-    /// The target group of this group's most recent migration. The routing table may not reflect it yet.
-    pub migrated_to: Option<u32>,
+    /// The slots that the group gave away last.
+    pub departure: Option<Departure>,
 }
 
 /// The end of a group's log.
@@ -100,8 +100,8 @@ pub struct Head {
     pub slots: SlotSet,
     /// Those of them that are frozen, and that another group may already be serving.
     pub frozen: SlotSet,
-    /// The target of the group's last migration, which may not be in the routing table yet.
-    pub migrated_to: Option<u32>,
+    /// The slots that the group gave away last.
+    pub departure: Option<Departure>,
     /// The IDs of the group's latest outgoing and incoming migrations.
     pub migrations: (u64, u64),
     /// The start of the group's current period of slot ownership.

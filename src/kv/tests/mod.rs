@@ -493,7 +493,7 @@ fn repeated_request_gets_the_original_reply_for_ten_minutes() {
     group.run(migrate(migration::Step::Finish(1)));
     assert_eq!(reply(&mut group, numbered(2)), Ok(Reply::Integer(1)));
     let stop = group.submit(&pipeline([numbered(3)])).stop;
-    assert!(matches!(stop, Some(Stop::NotOwner { new_owner: Some(1), .. })));
+    assert!(matches!(stop, Some(Stop::NotOwner { departure: Some(departure), .. }) if departure.to == 1));
 }
 
 #[test]

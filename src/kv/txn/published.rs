@@ -6,7 +6,6 @@ use super::strings::chunks::ChunkPins;
 use crate::api::DatabaseReport;
 use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{ControlState, Counters, DatabaseCounts, Head, migrating, not_owner, owns_part_of};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,7 +98,7 @@ pub fn head(applied: &Published) -> Head {
         version: applied.counters.version,
         slots: applied.slots.assigned_slots(),
         frozen: migrations.frozen_slots(),
-        migrated_to: migrated_to(migrations),
+        departure: migrations.departure(),
         migrations: (outgoing, migrations.incoming.as_ref().map_or(0, |incoming| incoming.id)),
         ownership_period: migrations.ownership_period,
         database_periods: migrations.database_periods.clone(),

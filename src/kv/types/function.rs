@@ -11,7 +11,7 @@ use crate::kv::model::libraries::{
     Catalog, FUNCTION_FLAGS, FunctionInfo, Library, LibraryOwner, MAX_CATALOG_BYTES, MAX_FUNCTIONS, Stamp,
     catalog_full,
 };
-use crate::kv::model::migrations::migrated_to;
+use crate::kv::model::migrations::Departure;
 use crate::kv::model::{CommandError, Failure, Reply};
 use crate::kv::rdb::{self, DecodeError};
 use crate::kv::script::{SCRIPTS_DISABLED, functions_of, library_name};
@@ -97,7 +97,7 @@ pub struct CopyStatus {
     /// The slots of the group. Whoever serves them from now on has at least this version.
     pub slots: SlotSet,
     /// The group that it has last given slots to.
-    pub migrated_to: Option<u32>,
+    pub departure: Option<Departure>,
 }
 
 impl FunctionCommand {
@@ -466,7 +466,7 @@ impl CopyStep {
         let status = CopyStatus {
             stamp: txn.catalog_stamp(owner)?,
             slots: txn.slots().assigned_slots(),
-            migrated_to: migrated_to(txn.migrations()),
+            departure: txn.migrations().departure(),
         };
         txn.bulk(codec::encode(&status).map_err(encoding_error)?.into())
     }

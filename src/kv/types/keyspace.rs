@@ -10,7 +10,6 @@ use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
@@ -106,7 +105,7 @@ impl KeyspaceCommand {
                 Ok(Reply::Counts(Box::new(GroupCounts {
                     databases: visible_counts(txn),
                     slots: txn.slots().assigned_slots(),
-                    migrated_to: migrated_to(txn.migrations()),
+                    departure: txn.migrations().departure(),
                 })))
             }
             Self::Flush { database } => flush(txn, *database),
@@ -147,7 +146,7 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     };
     let mut page = Page {
         slots: txn.slots().assigned_slots(),
-        migrated_to: migrated_to(txn.migrations()),
+        departure: txn.migrations().departure(),
         ..Page::default()
     };
     let mut weight = 0;

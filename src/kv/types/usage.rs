@@ -7,7 +7,6 @@ use crate::api::slots::{database_prefix, database_slots, slot};
 use crate::api::{KeyType, LARGEST_KEYS, Usage, UsageEntry};
 use crate::error::Error;
 use crate::kv::model::glob::{Matcher, fixed_prefix};
-use crate::kv::model::migrations::migrated_to;
 use crate::kv::model::{Failure, GroupUsage, Reply};
 use crate::kv::txn::Txn;
 use crate::store::{keys, record};
@@ -58,7 +57,7 @@ impl UsageQuery {
         });
         let mut step = GroupUsage {
             slots: txn.slots().assigned_slots(),
-            migrated_to: migrated_to(txn.migrations()),
+            departure: txn.migrations().departure(),
             ..GroupUsage::default()
         };
         for (from, to) in keys::database_ranges(self.database) {

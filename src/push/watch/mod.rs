@@ -31,7 +31,7 @@ use crate::limits::pools;
 use crate::router::REPLY_MARGIN;
 use futures_util::future::try_join_all;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -160,20 +160,19 @@ impl Push {
     /// Reads the log heads of the groups that hold `database`, retrying until no slot migrates between the reads.
     async fn take_cut(&self, caller: &Caller, database: Option<u8>, timeout: Duration) -> Result<Cut> {
         let deadline = Instant::now() + timeout;
-        let mut new_owners = BTreeSet::new();
+        let mut departures = Vec::new();
         let mut earlier = None;
         loop {
-            let groups = &self.router.groups_owning(&slots_in(database))? | &new_owners;
+            let groups = self.router.groups_owning_after(&slots_in(database), &departures)?;
             let timeout = deadline.remaining();
             let heads =
                 try_join_all(groups.iter().map(|group| self.fetch_head(caller, *group, timeout))).await?;
-            let targets: Vec<u32> = heads.iter().filter_map(|head| head.migrated_to).collect();
+            departures = heads.iter().filter_map(|head| head.departure.clone()).collect();
             match (Cut::new(database, groups.into_iter().zip(heads).collect()), earlier.take()) {
                 (Some(cut), _) if cut.is_atomic() => return Ok(cut),
                 (Some(cut), Some(earlier)) if cut.confirms(&earlier) => return Ok(cut),
                 (Some(cut), _) => earlier = Some(cut),
                 (None, _) => {
-                    new_owners = targets.into_iter().filter(|group| !self.is_dissolved(*group)).collect();
                     self.host.request_route_refresh();
                     tokio::time::sleep(RETRY_BACKOFF).await;
                 }

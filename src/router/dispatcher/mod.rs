@@ -23,18 +23,17 @@
 
 mod gather;
 pub(super) mod lane;
-mod redirects;
 pub(super) mod routes;
 pub(super) mod sessions;
 mod wait;
 
 use self::gather::GatherState;
 use self::lane::{Choice, Lane};
-use self::redirects::Redirects;
 use self::sessions::Session;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
+use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::receipts::{ReceiptId, decode_results};
 use crate::kv::{Atomicity, Command, Outcome, Request, Response, Stop, Transaction};
@@ -177,24 +176,12 @@ struct Part {
     reply_indices: Vec<usize>,
     /// The group and the receipt of an attempt that may have executed this part, but received no reply.
     unresolved: Option<(u32, ReceiptId)>,
-    /// Whether this part was last sent according to [`Placement::Assumed`].
-    is_assumed: bool,
-    /// Whether a group has confirmed that only some of the keys were redirected to it.
-    spans_groups: bool,
     is_finished: bool,
 }
 
 impl Part {
     fn new(position: usize, transaction: Transaction) -> Part {
-        Part {
-            position,
-            transaction,
-            reply_indices: Vec::new(),
-            unresolved: None,
-            is_assumed: false,
-            spans_groups: false,
-            is_finished: false,
-        }
+        Part { position, transaction, reply_indices: Vec::new(), unresolved: None, is_finished: false }
     }
 }
 
@@ -209,8 +196,6 @@ enum ResultState {
 /// The location of a part's keys.
 enum Placement {
     Group(u32),
-    /// Some keys were redirected to this group. The others have probably moved with them.
-    Assumed(u32),
     Spanning,
     Unowned,
 }
@@ -262,7 +247,7 @@ pub struct Dispatcher {
     round: SmallVec<[InFlight; 1]>,
     lanes: SmallVec<[Lane; 1]>,
     /// New owners of slots, as reported by their previous owners since the view last changed.
-    redirects: Redirects,
+    redirects: SlotTable,
     view_version: (u64, u64),
     /// Cleared when a transaction finishes and set again by the next round, so that the time the caller spends
     /// between polls does not count toward the timeout.
@@ -292,7 +277,7 @@ impl Dispatcher {
             buffered_bytes: 0,
             round: SmallVec::new(),
             lanes: SmallVec::new(),
-            redirects: Redirects::default(),
+            redirects: SlotTable::default(),
             view_version: (0, 0),
             deadline: None,
             lag_ms: Some(0),
@@ -449,7 +434,7 @@ impl Dispatcher {
         // A new view supersedes the redirects.
         if self.view_version != routes.view.version() {
             self.view_version = routes.view.version();
-            self.redirects = Redirects::default();
+            self.redirects = SlotTable::default();
         }
 
         // Decide what goes to which group. Attempts with unknown outcomes are resolved before anything else is sent.
@@ -535,17 +520,8 @@ impl Dispatcher {
             if bytes + size > limits.request_bytes && !portions.is_empty() {
                 break;
             }
-            let placement = self.place(part, routes);
-            self.parts[index].is_assumed = matches!(placement, Placement::Assumed(_));
-            match placement {
+            match self.place(part, routes) {
                 Placement::Group(group) => add_to_portion(&mut portions, group, index),
-                // The assumption contradicts the mapping of this round, so the part needs a separate round.
-                Placement::Assumed(group) => {
-                    if portions.is_empty() {
-                        portions.push((group, Portion::from_elem(index, 1)));
-                    }
-                    break;
-                }
                 Placement::Spanning => {
                     self.split(index, routes);
                     continue;
@@ -562,7 +538,7 @@ impl Dispatcher {
     }
 
     fn owner(&self, slot: u16, routes: &Routes<'_>) -> Option<u32> {
-        self.redirects.get(slot).or_else(|| routes.owner(slot))
+        self.redirects.owner(slot).or_else(|| routes.owner(slot))
     }
 
     fn place(&self, part: &Part, routes: &Routes<'_>) -> Placement {
@@ -575,18 +551,7 @@ impl Dispatcher {
         if owners.all(|owner| owner == first) {
             return first.map_or(Placement::Unowned, Placement::Group);
         }
-        // A redirect names one slot, but slots migrate in ranges. Unless the keys were in different groups to
-        // begin with, only the new owner can tell whether the transaction really spans groups.
-        let mut previous_owners = slots().map(|slot| routes.owner(slot));
-        let previous = previous_owners.next().flatten();
-        let was_in_one_group = previous_owners.all(|owner| owner == previous);
-        let mut new_owners = slots().filter_map(|slot| self.redirects.get(slot));
-        if let Some(group) = new_owners.find(|group| Some(*group) != previous)
-            && was_in_one_group
-            && !part.spans_groups
-        {
-            Placement::Assumed(group)
-        } else if slots().any(|slot| self.owner(slot, routes).is_none()) {
+        if slots().any(|slot| self.owner(slot, routes).is_none()) {
             Placement::Unowned
         } else {
             Placement::Spanning
@@ -598,7 +563,7 @@ impl Dispatcher {
         let Transaction { id, preconditions, atomicity, .. } = &self.parts[index].transaction;
         // Shares cannot inherit a request ID, because a retry may split the transaction differently.
         if !atomicity.allows_split() || !preconditions.is_empty() || id.is_some() {
-            self.needs_route_refresh |= !self.redirects.is_empty();
+            self.needs_route_refresh |= !self.redirects.ranges().is_empty();
             return self.finish(index, Err(cross_slot(&self.parts[index].transaction)));
         }
 
@@ -620,7 +585,7 @@ impl Dispatcher {
             }
         };
         let Some(part) = self.parts.remove(index) else { return };
-        let Part { position, transaction, reply_indices, spans_groups, .. } = part;
+        let Part { position, transaction, reply_indices, .. } = part;
 
         // Sort the commands, which have one key each, into one share per group.
         let mut shares = BTreeMap::<Option<u32>, Part>::new();
@@ -632,7 +597,7 @@ impl Dispatcher {
                     leaves_no_mark: transaction.leaves_no_mark,
                     ..Transaction::default()
                 };
-                Part { spans_groups, ..Part::new(position, transaction) }
+                Part::new(position, transaction)
             });
             share.transaction.commands.push(command);
             share.reply_indices.push(reply_index);
@@ -717,7 +682,7 @@ impl Dispatcher {
         for index in portion.last().map_or(0, |last| last + 1)..self.parts.len() {
             let part = &self.parts[index];
             let needs_group = || match self.place(part, routes) {
-                Placement::Group(owner) | Placement::Assumed(owner) => owner == group,
+                Placement::Group(owner) => owner == group,
                 Placement::Spanning => {
                     part.transaction.slots().any(|slot| self.owner(slot, routes) == Some(group))
                 }
@@ -851,28 +816,32 @@ impl Dispatcher {
         }
 
         // If parts remain, the reason for the stop decides where and when they are sent again.
-        let Some(&next) = attempt.portion.get(executed) else { return };
+        if executed == attempt.portion.len() {
+            return;
+        }
         // The group has just made progress, so the deadline of this round no longer applies to it.
         let made_progress = executed > 0;
         match stop {
-            Some(Stop::NotOwner { slot, new_owner, is_whole }) => {
+            Some(Stop::NotOwner { slot, departure }) => {
                 self.needs_route_refresh = true;
                 if self.options.group.is_some() {
                     return self.fail_portion(&attempt.portion[executed..], &moved());
                 }
-                if new_owner.is_none() && routes.view.slots.ranges().is_empty() {
+                if departure.is_none() && routes.view.slots.ranges().is_empty() {
                     return self.fail_portion(&attempt.portion[executed..], &unowned(routes));
                 }
-                let was_assumed = self.parts[next].is_assumed && self.redirects.get(slot) != Some(group);
-                self.parts[next].spans_groups |= was_assumed;
-                if let Some(owner) = new_owner {
-                    self.redirects.insert(slot, owner, is_whole);
-                } else if !was_assumed {
-                    self.redirects.remove(slot);
+                // All slots of a migration are redirected together, so that transactions stay whole and in order.
+                let departure = departure.filter(|departure| {
+                    departure.slots.validate().is_ok() && !routes.view.has_recorded(departure.migration)
+                });
+                if let Some(departure) = &departure {
+                    self.redirects.assign(&departure.slots, departure.to);
+                } else if self.redirects.owner(slot) == Some(group) {
+                    self.redirects.unassign(&self.redirects.slots_of(group));
                 }
                 let stale = self.options.stale;
                 let lane = self.lane(group);
-                if new_owner.is_some() || was_assumed {
+                if departure.is_some() {
                     lane.redirected(now, deadline);
                 } else if stale {
                     // This replica may merely be behind.

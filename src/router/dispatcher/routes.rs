@@ -1,12 +1,15 @@
 //! Finds the group that owns a slot, and the member of that group to try next.
 //!
-//! A member learns its own group's leader and slots from its replica. For other groups, a node relies on the
-//! cluster view and on hints from earlier replies. Both may be stale, which costs an extra round trip but
-//! never affects correctness.
+//! There are three sources for the owner of a slot: the view, the node's own replica, and the
+//! [departures](crate::kv::Departure) in replies. Any of them can be the oldest, so one rule orders them: a group's word
+//! counts only while the view has not [recorded](ClusterView::has_recorded) the migration that it comes from.
+//!
+//! A member learns its own group's leader from its replica. For other groups, a node relies on the view and on hints
+//! from earlier replies. A stale leader costs an extra round trip.
 
 use super::sessions::Sessions;
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet};
-use crate::kv::Published;
+use crate::kv::{OutPhase, Published};
 use crate::replica::Leader;
 use crate::router::WorkerIdentity;
 use parking_lot::RwLock;
@@ -100,28 +103,42 @@ pub(in crate::router) struct Candidate<'a> {
 }
 
 impl<'a> Routes<'a> {
-    /// Returns the group that most likely owns `slot`. The local replica is more recent than the view.
+    /// Returns the group that most likely owns `slot`.
     pub(in crate::router) fn owner(&self, slot: u16) -> Option<u32> {
         let exists = |group: &u32| self.view.group(*group).is_some_and(|group| !group.members.is_empty());
         let own_group = self.local.map(|local| local.identity.group);
-        let new_owner = match self.local.and_then(|local| local.published) {
-            Some(published) if published.slots.owner(slot).is_some() => return own_group,
-            Some(published) => published.control.migrations.new_owner_of(slot).filter(exists),
-            None => None,
-        };
-        new_owner.or_else(|| self.view.slots.owner(slot).filter(exists)).or(own_group)
+        if let Some(published) = self.replica_ahead_of_view() {
+            if published.slots.owner(slot).is_some() {
+                return own_group;
+            }
+            if let Some(out) = published.control.migrations.outgoing_in(OutPhase::Transferred)
+                && out.slots.contains(slot)
+                && !self.view.has_recorded(out.id)
+                && exists(&out.to)
+            {
+                return Some(out.to);
+            }
+        }
+        self.view.slots.owner(slot).filter(exists).or(own_group)
     }
 
     /// Returns the groups that own any of `slots`. On a worker, there is at least one.
     pub(in crate::router) fn groups_owning(&self, slots: &SlotSet) -> BTreeSet<u32> {
         let mut groups = self.view.slots.groups_owning(slots);
+        let has_received =
+            self.replica_ahead_of_view().is_some_and(|own| !own.slots.groups_owning(slots).is_empty());
         if let Some(local) = self.local
-            && (groups.is_empty()
-                || local.published.is_some_and(|own| !own.slots.groups_owning(slots).is_empty()))
+            && (groups.is_empty() || has_received)
         {
             groups.insert(local.identity.group);
         }
         groups
+    }
+
+    /// Returns the state of the local replica, if it has taken part in a migration whose outcome the view lacks.
+    fn replica_ahead_of_view(&self) -> Option<&'a Published> {
+        let published = self.local?.published?;
+        (!self.view.has_recorded(published.control.migrations.latest())).then_some(published)
     }
 
     /// Returns the local replica if it belongs to `group`.

@@ -1,14 +1,15 @@
 use super::*;
-use crate::api::slots::SlotTable;
+use crate::api::slots::database_slots;
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet, SlotSpan};
 use crate::kv::receipts::encode_result;
-use crate::kv::{Command, Key, KeyCommand, Reply, StringCommand};
+use crate::kv::{Command, Departure, Key, KeyCommand, Reply, StringCommand};
 use crate::replica::Leader;
 use crate::router::{LocalMember, PeerHints, Sessions, WorkerIdentity};
 use proptest::prelude::*;
 use smallvec::smallvec;
 
 const TIMEOUT: Duration = Duration::from_secs(9);
+const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 fn key(name: &str) -> Key {
     Key::new(0, name.to_owned().into()).unwrap()
@@ -83,8 +84,18 @@ fn executed_by_owner(attempt: &Attempt, owner: impl Fn(&Key) -> u32) -> AttemptR
     });
     let Some((count, key)) = foreign else { return executed(attempt) };
     // Only group 0, the owner according to the view, has migrated slots to other groups.
-    let new_owner = (attempt.group == 0).then(|| owner(key));
-    executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), new_owner, is_whole: false }))
+    let to = owner(key);
+    let moved: Vec<&str> = NAMES.into_iter().filter(|name| owner(&self::key(name)) == to).collect();
+    let departure = (attempt.group == 0).then(|| departure(1, slots_of(&moved), to));
+    executed_prefix(attempt, count, Some(Stop::NotOwner { slot: key.slot(), departure }))
+}
+
+fn slots_of(names: &[&str]) -> SlotSet {
+    SlotSet::from_spans(names.iter().map(|name| SlotSpan { first: key(name).slot(), last: key(name).slot() }))
+}
+
+fn departure(migration: u64, slots: SlotSet, to: u32) -> Box<Departure> {
+    Box::new(Departure { migration, slots, to })
 }
 
 fn codes(results: &[Result<Outcome>]) -> Vec<Option<ErrorCode>> {
@@ -111,9 +122,7 @@ impl TestNode {
             MemberView { index, address, voter: true, vote_eligible: true, ..MemberView::default() }
         };
         let mut slots = SlotTable::with_single_owner(0);
-        let spans =
-            in_group_3.iter().map(|name| SlotSpan { first: key(name).slot(), last: key(name).slot() });
-        slots.assign(&SlotSet::from_spans(spans), 3);
+        slots.assign(&slots_of(in_group_3), 3);
         let groups = vec![
             GroupView::new(0, Some(0), (0..3).map(member).collect()),
             GroupView::new(3, Some(3), vec![member(3)]),
@@ -312,8 +321,8 @@ fn retry_duration_depends_on_the_kind_of_failure() {
         (
             |attempt| {
                 let slot = key("a").slot();
-                let new_owner = Some(3 - attempt.group);
-                executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, new_owner, is_whole: false }))
+                let departure = Some(departure(1, slots_of(&["a"]), 3 - attempt.group));
+                executed_prefix(attempt, 0, Some(Stop::NotOwner { slot, departure }))
             },
             Moved,
             8,
@@ -415,12 +424,25 @@ fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
 #[test]
 fn pipeline_follows_a_whole_database_in_order() {
     let pipeline = vec![increment("a", 1), increment("b", 2), increment("a", 3)];
-    let moved = Stop::NotOwner { slot: key("a").slot(), new_owner: Some(3), is_whole: true };
+    let moved = Stop::NotOwner { slot: key("a").slot(), departure: Some(departure(1, database_slots(0), 3)) };
     let results = TestNode::new(&[]).run(pipeline.clone(), |attempt, _| {
         assert_eq!(attempt.request.transactions, pipeline);
         if attempt.group == 0 { executed_prefix(attempt, 0, Some(moved.clone())) } else { executed(attempt) }
     });
     assert_eq!(codes(&results), [None; 3]);
+}
+
+#[test]
+fn departure_that_the_view_has_recorded_is_not_followed() {
+    let mut node = TestNode::new(&[]);
+    node.view.next_migration_id = 3;
+    node.options.stale = true;
+    // The slot has returned in migration 2, which worker 0 has not applied yet.
+    let left = Stop::NotOwner { slot: key("a").slot(), departure: Some(departure(1, slots_of(&["a"]), 3)) };
+    let results = node.run(vec![get("a")], |attempt, member| {
+        if member == 0 { executed_prefix(attempt, 0, Some(left.clone())) } else { executed(attempt) }
+    });
+    assert_eq!((codes(&results), node.asked), (vec![None], vec![0, 1]));
 }
 
 #[test]
@@ -479,7 +501,6 @@ proptest! {
         events in prop::collection::vec((0..9u8, 0..5usize), 0..60),
         portion in 1..12usize,
     ) {
-        const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
         let transactions = pipeline.iter().enumerate().map(|(position, (keys, is_atomic))| {
             let pairs = keys.iter().map(|index| (key(NAMES[*index]), vec![position as u8].into()));
             let write = Transaction::single(StringCommand::SetMany(pairs.collect()));

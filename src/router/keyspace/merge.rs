@@ -2,26 +2,25 @@
 
 use crate::api::SlotSet;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{ListEntry, Page};
-use std::collections::BTreeSet;
+use crate::kv::{Departure, ListEntry, Page};
 
 /// The slots that a set of replies covers.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
     covered: SlotSet,
     repeated: SlotSet,
-    /// Groups that recently received slots, and may be missing from the routes.
-    pub new_owners: BTreeSet<u32>,
+    /// The slots that the groups gave away last. Their new owners may be missing from the routes.
+    pub departures: Vec<Departure>,
 }
 
 impl Coverage {
-    pub(in crate::router) fn add(&mut self, slots: &SlotSet, migrated_to: Option<u32>) -> Result<()> {
+    pub(in crate::router) fn add(&mut self, slots: &SlotSet, departure: Option<Departure>) -> Result<()> {
         if slots.validate().is_err() {
             return Err(Error::new(ErrorCode::Unreachable, "a group reported invalid slots"));
         }
         self.repeated = self.repeated.union(&self.covered.intersection(slots));
         self.covered = self.covered.union(slots);
-        self.new_owners.extend(migrated_to);
+        self.departures.extend(departure);
         Ok(())
     }
 

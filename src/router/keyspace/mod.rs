@@ -16,8 +16,8 @@ use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    DatabaseCounts, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome, Page,
-    Reply, Transaction,
+    DatabaseCounts, Departure, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES,
+    Outcome, Page, Reply, Transaction,
 };
 use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
@@ -94,7 +94,7 @@ impl Router {
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
                 totals.extend(counts.databases.iter().filter(|(database, _)| databases.contains(*database)));
-                coverage.add(&counts.slots, counts.migrated_to)
+                coverage.add(&counts.slots, counts.departure.clone())
             }
             reply => Err(reply.unexpected()),
         };
@@ -187,7 +187,7 @@ impl Router {
         let options = Options { timeout: options.timeout.saturating_sub(began.elapsed()), ..options };
         let add = |merged: &mut Page, coverage: &mut Coverage, reply| match reply {
             Reply::Page(page) => {
-                coverage.add(&page.slots, page.migrated_to)?;
+                coverage.add(&page.slots, page.departure.clone())?;
                 *merged = merge_pages(std::mem::take(merged), *page, limit, MAX_PAGE_BYTES);
                 Ok(())
             }
@@ -197,9 +197,9 @@ impl Router {
         self.read_owners(caller, KeyspaceCommand::List(query), &slots, scope, options, add).await
     }
 
-    fn groups_in(&self, scope: &Scope, slots: &SlotSet) -> Result<BTreeSet<u32>> {
+    fn groups_in(&self, scope: &Scope, slots: &SlotSet, departures: &[Departure]) -> Result<BTreeSet<u32>> {
         match scope {
-            Scope::Cluster => self.groups_owning(slots),
+            Scope::Cluster => self.groups_owning_after(slots, departures),
             Scope::Groups(groups) => self.check_routes().map(|()| groups.clone()),
         }
     }
@@ -223,11 +223,11 @@ impl Router {
             Error::new(ErrorCode::Migrating, "slots kept migrating while their keys were being read")
                 .hint("retry in a moment")
         };
-        let mut new_owners = BTreeSet::new();
+        let mut departures = Vec::new();
         let mut is_retry = false;
         loop {
             // Ask the groups in the view, and those that the previous replies named as new owners.
-            let groups = &self.groups_in(scope, slots)? | &new_owners;
+            let groups = self.groups_in(scope, slots, &departures)?;
             let reads = stream::iter(groups).map(|group| {
                 let options = Options { timeout: deadline.remaining(), ..options };
                 self.execute_on(caller, group, Transaction::single(command.clone()), options)
@@ -260,7 +260,7 @@ impl Router {
             if is_late() {
                 return Err(timed_out());
             }
-            new_owners = coverage.new_owners;
+            departures = coverage.departures;
             is_retry = true;
             // Lagging replicas may contradict each other indefinitely, but leaders do not.
             options.stale = false;
@@ -282,7 +282,7 @@ impl Router {
         let began = Instant::now();
         let mut emptied = SlotSet::default();
         let wanted = slots_in(database);
-        for group in self.groups_in(scope, &wanted)? {
+        for group in self.groups_in(scope, &wanted, &[])? {
             let flush = Transaction::single(KeyspaceCommand::Flush { database });
             match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
                 Reply::Flushed(slots) => emptied = emptied.union(&slots.intersection(&wanted)),

@@ -34,7 +34,7 @@ impl Router {
         query.limit = query.limit.div_ceil(self.groups_owning(&slots)?.len());
         let add = |steps: &mut Vec<GroupUsage>, coverage: &mut Coverage, reply| match reply {
             Reply::Usage(step) => {
-                coverage.add(&step.slots, step.migrated_to)?;
+                coverage.add(&step.slots, step.departure.clone())?;
                 steps.push(*step);
                 Ok(())
             }
