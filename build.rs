@@ -1,103 +1,66 @@
-//! Corrects three faults in LevelDB, compiles `src/store/leveldb/env.cc`, and makes the linker redirect three of
-//! LevelDB's functions.
+//! Applies `patches/leveldb` to the LevelDB that `leveldb-sys` bundles, and compiles `src/store/leveldb/env.cc`.
 //!
-//! Apple's linker cannot redirect functions. There, LevelDB's files are the same, but have no Bloom filters.
+//! Each patch changes one file, and starts with its reason and its test. Only the patched files are compiled again.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
+const PATCHES: &str = "patches/leveldb";
 const ENV_SOURCE: &str = "src/store/leveldb/env.cc";
 
-const WRAPPED_SYMBOLS: [&str; 3] = [
-    // Wrapped in `env.cc`.
-    "leveldb_open",
-    // `leveldb::Version::UpdateStats` and `leveldb::Version::RecordReadSample`, wrapped in `overrides.rs`.
-    "_ZN7leveldb7Version11UpdateStatsERKNS0_8GetStatsE",
-    "_ZN7leveldb7Version16RecordReadSampleENS_5SliceE",
-];
-
-/// A change to a file in LevelDB's `db` directory.
-struct Patch {
-    file: &'static str,
-    /// Pairs of a text that occurs once in the file, and the text to insert after it.
-    insertions: &'static [(&'static str, &'static str)],
-}
-
-/// Tested in `src/store/leveldb/tests/compaction.rs`, and by `requests_do_not_wait_for_the_deletion_of_files`.
-const PATCHES: [Patch; 2] = [
-    // A snapshot can leave the versions of a key in two adjacent tables. A compaction into their level must take both,
-    // or it drops a tombstone and keeps the older value. This is LevelDB's commit 13e3c4e, which 1.23 also lacks.
-    Patch {
-        file: "version_set.cc",
-        insertions: &[
-            ("  &c->inputs_[1]);", " AddBoundaryInputs(icmp_, current_->files_[level + 1], &c->inputs_[1]);"),
-            ("  &expanded1);", " AddBoundaryInputs(icmp_, current_->files_[level + 1], &expanded1);"),
-        ],
-    },
-    Patch {
-        file: "db_impl.cc",
-        insertions: &[
-            // The inputs of a manual compaction can have gaps, which its output then covers. A memtable that is flushed
-            // meanwhile must stay in level 0. In a gap, it would overlap the output, and reads would search the wrong table.
-            ("if (base != nullptr", " && manual_compaction_ == nullptr"),
-            // Deleting the inputs of a compaction can take seconds, and every read needs the mutex. The files were listed
-            // while it was held, and their names are never used again. LevelDB 1.23 also releases it.
-            ("if (!keep) {", " mutex_.Unlock();"),
-            (r#"env_->DeleteFile(dbname_ + "/" + filenames[i]);"#, " mutex_.Lock();"),
-        ],
-    },
-];
-
 fn main() {
+    println!("cargo::rerun-if-changed={PATCHES}");
     println!("cargo::rerun-if-changed={ENV_SOURCE}");
-    println!("cargo::rustc-check-cfg=cfg(linker_wraps)");
-    let leveldb = env::var_os("DEP_LEVELDB_ROOT").expect("leveldb-sys reports where it installed LevelDB");
-    let leveldb = Path::new(&leveldb);
-    compile_patched_files(leveldb);
-    if env::var("CARGO_CFG_TARGET_OS").is_ok_and(|system| system == "macos") {
-        return;
-    }
-    println!("cargo::rustc-cfg=linker_wraps");
-    compiler(leveldb).file(ENV_SOURCE).compile("catstore_leveldb_env");
-    for symbol in WRAPPED_SYMBOLS {
-        // Without `-u`, GNU ld would have passed the wrapper by the time that it meets the first call.
-        // Zig, which links a release, knows only these spellings.
-        println!("cargo::rustc-link-arg=-Wl,-wrap,{symbol},-u,__wrap_{symbol}");
-    }
-}
 
-/// Returns a C++ compiler that finds the public headers of the LevelDB that is installed in `leveldb`.
-fn compiler(leveldb: &Path) -> cc::Build {
+    // `leveldb-sys` reports only where it has installed LevelDB. CMake has recorded the rest.
+    let installed = PathBuf::from(env::var_os("DEP_LEVELDB_ROOT").expect("leveldb-sys has built LevelDB"));
+    let cache = fs::read_to_string(installed.join("build/CMakeCache.txt")).expect("CMake has left its cache");
+    let sources = Path::new(cmake_setting(&cache, "CMAKE_HOME_DIRECTORY:INTERNAL="));
+
     let mut build = cc::Build::new();
-    build.cpp(true).std("c++11").flag("-isystem").flag(leveldb.join("include"));
-    build
-}
-
-/// Compiles patched copies of the sources that `leveldb-sys` has built. They are always linked, so the linker has no
-/// use for the originals, and would report duplicate symbols if it took them.
-fn compile_patched_files(leveldb: &Path) {
-    let cache = fs::read_to_string(leveldb.join("build/CMakeCache.txt")).expect("CMake has built LevelDB");
-    let setting = |name: &str| cache.lines().find_map(|line| line.strip_prefix(name));
-    let sources = setting("CMAKE_HOME_DIRECTORY:INTERNAL=").expect("CMake records where the sources are");
-    let sources = Path::new(sources);
-    let output = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
-
-    let mut build = compiler(leveldb);
-    build.include(sources).include(leveldb.join("build/include"));
-    build.define("LEVELDB_PLATFORM_POSIX", "1").warnings(false);
-    // The layout of LevelDB's classes depends on it.
-    if setting("CMAKE_BUILD_TYPE:STRING=") != Some("Debug") {
+    build.cpp(true).std("c++11").warnings(false);
+    build.include(sources).include(installed.join("include")).include(installed.join("build/include"));
+    build.define("LEVELDB_PLATFORM_POSIX", "1");
+    // The layout of LevelDB's classes depends on this macro.
+    if cmake_setting(&cache, "CMAKE_BUILD_TYPE:STRING=") != "Debug" {
         build.define("NDEBUG", None);
     }
-    for Patch { file, insertions } in PATCHES {
-        let mut text = fs::read_to_string(sources.join("db").join(file)).expect("LevelDB has the file");
-        for (anchor, insertion) in insertions {
-            assert_eq!(text.matches(anchor).count(), 1, "LevelDB's {file} has changed; review its patch");
-            text = text.replace(anchor, &format!("{anchor}{insertion}"));
-        }
-        let patched = output.join(file);
-        fs::write(&patched, text).expect("OUT_DIR is writable");
-        build.file(patched);
+
+    let output = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
+    for (file, text) in patched_files(sources) {
+        let copy = output.join(file.replace('/', "-"));
+        fs::write(&copy, text).expect("OUT_DIR is writable");
+        build.file(copy);
     }
-    build.link_lib_modifier("+whole-archive").compile("catstore_leveldb_patches");
+    // The copies are always linked, so the linker has no use for the originals. It would report duplicate symbols if it
+    // took any of those.
+    build.file(ENV_SOURCE).link_lib_modifier("+whole-archive").compile("catstore_leveldb");
+}
+
+fn cmake_setting<'a>(cache: &'a str, prefix: &str) -> &'a str {
+    let value = cache.lines().find_map(|line| line.strip_prefix(prefix));
+    value.unwrap_or_else(|| panic!("CMake's cache has no {prefix}"))
+}
+
+/// Applies the patches in the order of their names. Returns the new text of each file, by its path in `sources`.
+fn patched_files(sources: &Path) -> BTreeMap<String, String> {
+    let entries = fs::read_dir(PATCHES).expect("the patches can be listed");
+    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a patch can be listed").path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "patch"));
+    paths.sort();
+
+    let mut files = BTreeMap::new();
+    for path in paths {
+        let text = fs::read_to_string(&path).expect("the patch can be read");
+        let patch = diffy::Patch::from_str(&text).unwrap_or_else(|error| panic!("{path:?}: {error}"));
+        let file = patch.modified().and_then(|name| name.strip_prefix("b/")).expect("the patch names a file");
+        let before = match files.remove(file) {
+            Some(patched) => patched,
+            None => fs::read_to_string(sources.join(file)).expect("LevelDB has the file"),
+        };
+        let after = diffy::apply(&before, &patch).unwrap_or_else(|error| panic!("{path:?}: {error}"));
+        files.insert(file.to_owned(), after);
+    }
+    files
 }

@@ -1,11 +1,8 @@
 // Gives every database a Bloom filter and an `Env` whose tables are opened and read by env.rs.
-//
-// The Rust bindings can set neither, so build.rs makes the linker route their call of `leveldb_open` through here.
 
 #include <cerrno>
 #include <cstring>
 
-#include <leveldb/c.h>
 #include <leveldb/env.h>
 #include <leveldb/filter_policy.h>
 #include <leveldb/options.h>
@@ -15,7 +12,6 @@ extern "C" {
 int catstore_open_table(const char* path, void** table);
 int catstore_read_table(const void* table, uint64_t offset, char* buffer, size_t* length);
 void catstore_close_table(void* table);
-leveldb_t* __real_leveldb_open(const leveldb_options_t* options, const char* name, char** error);
 }
 
 namespace {
@@ -63,17 +59,11 @@ class TableEnv final : public leveldb::EnvWrapper {
 
 }  // namespace
 
-extern "C" leveldb_t* __wrap_leveldb_open(leveldb_options_t* handle, const char* name, char** error) {
+// A patch in patches/leveldb makes `leveldb_options_create` call this.
+void SetCatstoreDefaults(leveldb::Options* options) {
   // Shared by all databases, and never destroyed.
   static auto* const env = new TableEnv();
   static auto* const filter = leveldb::NewBloomFilterPolicy(kFilterBitsPerRow);
-  // The C API has no way to wrap a custom `Env`. Its handle is a struct whose only member is the `Options`.
-  auto* options = reinterpret_cast<leveldb::Options*>(handle);
-  if (options->env != leveldb::Env::Default()) {
-    *error = strdup("IO error: this version of LevelDB has an unknown layout of its options");
-    return nullptr;
-  }
   options->env = env;
   options->filter_policy = filter;
-  return __real_leveldb_open(handle, name, error);
 }

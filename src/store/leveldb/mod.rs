@@ -4,14 +4,11 @@
 //! is never written again. LevelDB itself latches only some errors, and data synced after a failed append may
 //! be unreadable later.
 //!
-//! [`mod@env`] controls how tables are read, and [`overrides`] changes two things for which LevelDB has no option.
-//! `build.rs` corrects three faults in its compactions.
+//! [`mod@env`] controls how tables are read. `patches/leveldb` has the changes to LevelDB itself.
 
-#[cfg(linker_wraps)]
+mod checksum;
 mod env;
 mod long_rows;
-#[cfg(linker_wraps)]
-mod overrides;
 
 use self::long_rows::{RawKeys, is_short, root_key};
 use super::bloom::BloomFilter;

@@ -1,4 +1,4 @@
-//! Compactions change no row. Without the patches in `build.rs`, these tests fail.
+//! When compactions run, and that they change no row. Without `patches/leveldb`, these tests fail.
 
 use leveldb::compaction::Compaction;
 use leveldb::database::Database;
@@ -28,7 +28,7 @@ fn length_of(database: &Database<i32>, key: i32) -> Option<usize> {
     database.get(ReadOptions::new(), key).unwrap().map(|value| value.len())
 }
 
-/// Writes the memtable to a table.
+/// Writes the memtable to a table, and waits for the background thread.
 fn flush(database: &Database<i32>) {
     database.compact(&i32::MAX, &i32::MAX);
 }
@@ -74,6 +74,29 @@ fn flush_into_a_gap_of_a_running_compaction_hides_no_row() {
         flush(&database);
     });
     assert_eq!((0..many.end).find(|key| length_of(&database, *key).is_none()), None);
+}
+
+#[test]
+fn scans_trigger_compactions_but_point_reads_do_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    let has_compacted = || std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("Compacting");
+    // The newer table covers key 2, but does not contain it.
+    for keys in [&[1, 2, 3][..], &[1, 3]] {
+        keys.iter().for_each(|key| put(&database, *key, 100_000));
+        flush(&database);
+    }
+    for _ in 0..1000 {
+        assert!(database.get(ReadOptions::new(), 2).unwrap().is_some());
+    }
+    flush(&database);
+    assert!(!has_compacted());
+
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while !has_compacted() {
+        assert!(Instant::now() < deadline, "timed out waiting for a compaction");
+        assert_eq!(database.keys_iter(ReadOptions::new()).count(), 3);
+    }
 }
 
 /// Keys with the lengths of their new values. `None` deletes the key.
