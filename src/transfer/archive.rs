@@ -6,12 +6,11 @@
 //! Metadata is stored in PAX records as extended attributes, which `tar` accepts without warnings: the
 //! content type, the expiry time, and a checksum of the key, the metadata and the value. The last entry is
 //! [`INDEX_NAME`]. An archive without it is incomplete. The first entries are [`ORIGIN_NAME`] and
-//! [`DATABASES_NAME`], except in older archives. Libraries of functions are in entries named [`LIBRARIES_NAME`].
+//! [`DATABASES_NAME`]. Libraries of functions are in entries named [`LIBRARIES_NAME`].
 
 use super::destination::Contents;
 use super::gzip;
 use crate::api::slots::{DATABASE_COUNT, SlotTable};
-use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::cluster::topology::SavedDatabases;
 use crate::encoding::percent::decode;
 use crate::encoding::text;
@@ -104,11 +103,9 @@ pub struct Origin {
 pub struct ArchivedDatabases {
     pub saved: SavedDatabases,
     pub contents: Contents,
-    /// The highest version in any group. An older archive has 0.
-    #[serde(default)]
+    /// The highest version in any group.
     pub version: u64,
-    /// The owners of the slots. An older archive has none.
-    #[serde(default)]
+    /// The owners of the slots.
     pub slots: SlotTable,
 }
 
@@ -117,7 +114,7 @@ struct FirstEntry {
     #[serde(flatten)]
     origin: Origin,
     /// The length and the CRC-32 of the second entry, which is used before the index has been read.
-    databases: Option<(usize, u32)>,
+    databases: (usize, u32),
 }
 
 impl fmt::Display for Origin {
@@ -152,8 +149,7 @@ impl ArchiveEntry {
     }
 
     /// Returns the checksum of the key, content type, expiry time and part number, combined with the value's
-    /// CRC-32. Because the checksum covers the part number, older builds without collection support reject a
-    /// collection's parts instead of restoring them as strings.
+    /// CRC-32.
     fn checksum(&self, value_crc: u32) -> String {
         let mut crc = crc32fast::Hasher::new();
         let expires = self.expires_at_ms.unwrap_or_default().to_le_bytes();
@@ -240,7 +236,7 @@ impl<W: Write> ArchiveWriter<W> {
     /// Writes the entries before the keys.
     pub fn write_origin(&mut self, origin: &Origin, databases: &ArchivedDatabases) -> io::Result<()> {
         let second = to_blocks(databases)?;
-        let databases = Some((second.len(), crc32fast::hash(&second)));
+        let databases = (second.len(), crc32fast::hash(&second));
         let first = to_blocks(&FirstEntry { origin: origin.clone(), databases })?;
         for (name, blocks) in [(ORIGIN_NAME, first), (DATABASES_NAME, second)] {
             self.write_header(name, blocks.len() as u64, origin.time / 1000)?;
@@ -330,8 +326,8 @@ pub struct ArchiveReader<'a> {
     /// The size of the tar file, if known.
     length: Option<u64>,
     is_compressed: bool,
-    /// `None` for an older archive. Only the checksum in the index covers it.
-    pub origin: Option<Origin>,
+    /// Only the checksum in the index covers it.
+    pub origin: Origin,
     pub databases: ArchivedDatabases,
 }
 
@@ -350,33 +346,25 @@ impl<'a> ArchiveReader<'a> {
             (head, reader)
         };
         check_format(&head)?;
-        let json = if head.starts_with(ORIGIN_NAME.as_bytes()) { head.get(BLOCK_LEN..) } else { None };
-        let first: Option<FirstEntry> =
-            json.map(serde_json::from_slice).transpose().map_err(|_| malformed(ORIGIN_NAME))?;
-        let (databases, reader) = read_databases(reader, first.as_ref().and_then(|first| first.databases))?;
+        if !head.starts_with(ORIGIN_NAME.as_bytes()) {
+            return Err(corrupt_archive(&format!(
+                "it does not start with {ORIGIN_NAME}, so this is not a catstore backup"
+            )));
+        }
+        let json = head.get(BLOCK_LEN..).unwrap_or_default();
+        let first: FirstEntry = serde_json::from_slice(json).map_err(|_| malformed(ORIGIN_NAME))?;
+        let (databases, reader) = read_databases(reader, first.databases)?;
         let length = if is_compressed { None } else { length };
-        Ok(ArchiveReader {
-            reader,
-            length,
-            is_compressed,
-            origin: first.map(|first| first.origin),
-            databases,
-        })
+        Ok(ArchiveReader { reader, length, is_compressed, origin: first.origin, databases })
     }
 }
 
-/// Returns the second entry, which has the `expected` length and CRC-32, and a reader that still includes it.
+/// Returns the second entry, which must have this `length` and `crc`, and a reader that still includes it.
 fn read_databases<'a>(
     reader: Box<dyn Read + 'a>,
-    expected: Option<(usize, u32)>,
+    (length, crc): (usize, u32),
 ) -> Result<(ArchivedDatabases, Box<dyn Read + 'a>)> {
     const OFFSET: usize = 3 * BLOCK_LEN;
-    let Some((length, crc)) = expected else {
-        // An older archive does not say which of its databases have keys.
-        let mut databases = ArchivedDatabases::default();
-        databases.contents.sizes.extend((0..REDIS_DATABASES).map(|number| (number, 0)));
-        return Ok((databases, reader));
-    };
     let (head, reader) = peek(reader, OFFSET + length.min(MAX_DATABASES_BYTES))?;
     let json = head.get(OFFSET..).filter(|json| crc32fast::hash(json) == crc);
     let databases = json.and_then(|json| serde_json::from_slice(json).ok());
@@ -742,7 +730,7 @@ mod tests {
         let plain = archive(&sample_entries());
         let intact: Vec<u8> = plain.chunks(5000).flat_map(|chunk| gzip::member(chunk).unwrap()).collect();
         // A pipe may deliver less than the magic number at first.
-        let origin = ArchiveReader::open(intact[..1].chain(&intact[1..]), None).unwrap().origin.unwrap();
+        let origin = ArchiveReader::open(intact[..1].chain(&intact[1..]), None).unwrap().origin;
         assert_eq!(origin.to_string(), "backup of cluster cats at 1970-01-02T00:00:00Z");
         assert_eq!(read_all(&intact).unwrap(), sample_entries());
         for length in 0..intact.len() {

@@ -18,7 +18,7 @@ const MAX_HEAD_BYTES: u64 = 8 << 20;
 
 /// An archive whose first entries have been read.
 pub struct ArchiveFile {
-    pub origin: Option<Origin>,
+    pub origin: Origin,
     pub databases: ArchivedDatabases,
     /// The bytes that this took. A pipe does not return them again.
     head: Vec<u8>,
@@ -63,7 +63,7 @@ impl ArchiveFile {
 
 impl Source for ArchiveFile {
     fn describe(&self) -> String {
-        self.origin.as_ref().map_or_else(|| "backup of an unknown cluster".to_owned(), Origin::to_string)
+        self.origin.to_string()
     }
 
     fn outline(&mut self) -> Result<Outline> {

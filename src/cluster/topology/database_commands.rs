@@ -65,7 +65,6 @@ pub struct SavedDatabases {
     /// The databases that have settings or tokens.
     pub settings: BTreeMap<u8, DatabaseSettings>,
     /// The [generations](DatabaseSettings::generation) of all databases that have ever been dropped.
-    #[serde(default)]
     pub generations: BTreeMap<u8, u32>,
     pub tokens: Vec<DatabaseToken>,
     /// The names of the groups that databases are pinned to. Another cluster gives them other IDs.

@@ -135,13 +135,11 @@ impl Args {
         let file = opened
             .map_err(|error| Error::new(ErrorCode::Usage, format!("cannot read {name}")).cause(error))?;
         let mut archive = ArchiveFile::open(file, progress::bytes_bar)?;
-        if let Some(origin) = &archive.origin {
-            output::eprint_line(format!("{name}: {origin}"));
-        }
+        output::eprint_line(format!("{name}: {}", archive.origin));
         let client = (!self.dry_run).then(|| self.client.connect_patiently()).transpose()?;
         let saved = archive.databases.saved.clone();
-        let cluster = archive.origin.as_ref().map(|origin| origin.cluster.clone());
-        let cluster = cluster.as_deref();
+        let cluster = archive.origin.cluster.clone();
+        let cluster = Some(cluster.as_str());
         let group =
             self.find_group(client.as_ref(), cluster, |group| archive.databases.slots.slots_of(group))?;
         let options = self.options(&saved, group)?;

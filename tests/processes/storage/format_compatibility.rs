@@ -1,7 +1,6 @@
-//! Checks that the current build can restore every backup that an earlier build wrote, and that it opens the data
-//! directories of every version that it supports.
+//! Checks that the current build restores the backups and opens the data directories of every format that it supports.
 //!
-//! Each `tests/golden/format-N.tar.gz` holds a backup and, if N was released, the directories of a master and a worker with the
+//! Each `tests/golden/format-N.tar.gz` holds a backup, and the directories of a master and a worker with the
 //! same keys. The keys under `flushed:` are in LevelDB tables. Those under `logged:` are only in the Raft log, because
 //! the worker was killed.
 //!
