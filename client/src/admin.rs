@@ -1,8 +1,8 @@
 //! Administrative operations: status, opening and closing nodes, verification, topology changes and backups.
 
 use crate::api::{
-    BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, Plan, PromoteReply, PromoteRequest,
-    RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
+    BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, NodeState, Plan, PromoteReply,
+    PromoteRequest, RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -42,10 +42,12 @@ impl Client {
         parallel_map(addresses, |address| {
             let status: MasterStatus =
                 parse_json(self.query_node(address, Method::GET, "/master?reopen=false")?)?;
-            match status.state.as_str() {
-                "closed" => Err(Error::new(ErrorCode::Closed, format!("the master at {address} is closed"))
-                    .hint(format!("reopen it with `catstore open --master {address}`"))),
-                "failed" => {
+            match status.state {
+                NodeState::Closed => {
+                    Err(Error::new(ErrorCode::Closed, format!("the master at {address} is closed"))
+                        .hint(format!("reopen it with `catstore open --master {address}`")))
+                }
+                NodeState::Failed => {
                     Err(Error::new(ErrorCode::StorageFailure, format!("the master at {address} has failed"))
                         .hint("check its log"))
                 }

@@ -3,8 +3,8 @@
 use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries};
 use super::topology::round_down_to_odd;
 use crate::api::{
-    AbsenceState, FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, Quarantine,
-    SlotSet, WorkerReport, WorkerStatus,
+    AbsenceState, FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, NodeState,
+    Quarantine, SlotSet, WorkerReport, WorkerStatus,
 };
 use crate::encoding::text::{format_seconds, format_time};
 use std::collections::{BTreeMap, BTreeSet};
@@ -217,16 +217,22 @@ impl Assessment<'_> {
             return Some("has an outdated data directory");
         }
         let Some(report) = worker.live_report() else { return Some("has not reported") };
-        Some(match report.state.as_str() {
-            "open" if report.awaits_witnesses => "may be an old copy, and waits for the others",
-            "open" if report.disk_full => "has a full disk",
-            "open" if report.voters.is_empty() && self.leader.is_none() => AbsenceState::Waiting.describe(),
-            "open" if !report.has_replica() => "is receiving a snapshot",
-            "open" if self.leader.is_some_and(lags) => "does not keep up with its leader",
-            "open" => return None,
-            "closed" => "is closed",
-            "stalled" => "is stalled; check its disk",
-            _ => "is not serving; check its log",
+        Some(match report.state {
+            NodeState::Open if report.awaits_witnesses => "may be an old copy, and waits for the others",
+            NodeState::Open if report.disk_full => "has a full disk",
+            NodeState::Open if report.voters.is_empty() && self.leader.is_none() => {
+                AbsenceState::Waiting.describe()
+            }
+            NodeState::Open if !report.has_replica() => "is receiving a snapshot",
+            NodeState::Open if self.leader.is_some_and(lags) => "does not keep up with its leader",
+            NodeState::Open => return None,
+            NodeState::Closed => "is closed",
+            NodeState::Stalled => "is stalled; check its disk",
+            NodeState::Starting
+            | NodeState::Failed
+            | NodeState::Outdated
+            | NodeState::Diverged
+            | NodeState::Unreachable => "is not serving; check its log",
         })
     }
 
@@ -464,21 +470,17 @@ pub(super) fn describe_last_write(label: &str, last_write: Option<u64>, now: u64
 mod tests {
     use super::*;
     use crate::api::NodeEntry;
-    use crate::api::{MemberView, SnapshotProgress};
+    use crate::api::{MemberView, RaftRole, SnapshotProgress};
 
     /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying`, `full`, `deaf` or a
     /// worker state such as `closed`.
     fn member(index: u32, condition: &str, last_index: u64) -> WorkerStatus {
-        let state = if ["copying", "new", "down", "up", "full", "deaf"].contains(&condition) {
-            "open"
-        } else {
-            condition
-        };
+        let state = serde_json::from_value(condition.into()).unwrap_or(NodeState::Open);
         let snapshot = (condition == "copying").then(SnapshotProgress::default);
         let voters = if condition == "new" { Vec::new() } else { vec![0] };
         let report = WorkerReport {
             index,
-            state: state.into(),
+            state,
             snapshot,
             last_index,
             voters,
@@ -526,7 +528,7 @@ mod tests {
     fn promoted_or_reset_group_is_degraded_until_its_peers_rejoin() {
         let mut workers = [member(0, "up", 5), member(1, "down", 5), member(2, "down", 5)];
         let report = workers[0].report.as_mut().unwrap();
-        report.role = "leader".into();
+        report.role = Some(RaftRole::Leader);
         report.leader = Some(0);
         report.incarnation = 2;
         report.peers = 3;
@@ -620,9 +622,9 @@ mod tests {
     #[test]
     fn group_status_uses_the_latest_reports() {
         let mut workers: Vec<WorkerStatus> = (0..4).map(|index| member(index, "up", 9)).collect();
-        let mut set_report = |index: usize, role: &str, term, applied, leader, voters: &[u32]| {
+        let mut set_report = |index: usize, role, term, applied, leader, voters: &[u32]| {
             if let Some(report) = &mut workers[index].report {
-                report.role = role.into();
+                report.role = Some(role);
                 report.term = term;
                 report.applied = applied;
                 report.leader = leader;
@@ -631,10 +633,10 @@ mod tests {
                 report.keys = Some(applied);
             }
         };
-        set_report(0, "leader", 4, 5, Some(0), &[0]);
-        set_report(1, "leader", 5, 9, Some(1), &[0, 1, 2]);
-        set_report(2, "follower", 5, 8, Some(1), &[0]);
-        set_report(3, "leader", 9, 99, Some(3), &[3]);
+        set_report(0, RaftRole::Leader, 4, 5, Some(0), &[0]);
+        set_report(1, RaftRole::Leader, 5, 9, Some(1), &[0, 1, 2]);
+        set_report(2, RaftRole::Follower, 5, 8, Some(1), &[0]);
+        set_report(3, RaftRole::Leader, 9, 99, Some(3), &[3]);
         // Worker 3 belongs to another incarnation.
         workers[3].report.as_mut().unwrap().incarnation = 7;
         let view = |index| MemberView { index, ..MemberView::default() };

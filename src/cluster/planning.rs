@@ -81,7 +81,7 @@ pub fn collect_reports<'a>(
     let summarize = |heartbeats: Vec<(&WorkerReport, bool)>| {
         let live = || heartbeats.iter().filter(|(_, alive)| *alive).map(|(report, _)| *report);
         let leader = reported_leader(live());
-        let leader = live().find(|report| Some(report.index) == leader && report.role == "leader");
+        let leader = live().find(|report| Some(report.index) == leader && report.is_leader());
         let latest = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
         let present =
             heartbeats.iter().filter(|(report, alive)| *alive || !topology.workers[&report.index].dead);

@@ -1,6 +1,6 @@
 //! Conclusions from the reports that workers send in their heartbeats.
 
-use crate::api::{ClusterView, Comparison, WorkerReport};
+use crate::api::{ClusterView, Comparison, NodeState, RaftRole, WorkerReport};
 use std::collections::BTreeMap;
 
 /// Returns the report with the latest Raft configuration, which is the one with the highest applied index.
@@ -18,11 +18,12 @@ pub(super) fn voters_lack_entries<'a>(
     outgoing_voters: &[u32],
     mut reports: impl Iterator<Item = &'a WorkerReport> + Clone,
 ) -> bool {
-    if reports.clone().any(|report| report.role == "leader" || report.state == "closed") {
+    if reports.clone().any(|report| report.is_leader() || report.state == NodeState::Closed) {
         return false;
     }
     let needs_suspect = |half: &[u32]| {
-        let open = reports.clone().filter(|report| report.state == "open" && half.contains(&report.index));
+        let open =
+            reports.clone().filter(|report| report.state == NodeState::Open && half.contains(&report.index));
         let suspect = open.clone().filter(|report| report.awaits_witnesses).count();
         let trusted = open.count() - suspect;
         suspect > 0 && 2 * trusted <= half.len()
@@ -73,7 +74,7 @@ pub fn is_still_needed<'a>(
 /// Returns the leader according to the report with the highest term. All reports must come from live members
 /// of the same incarnation of one group.
 pub(super) fn reported_leader<'a>(reports: impl IntoIterator<Item = &'a WorkerReport>) -> Option<u32> {
-    let is_leader = |report: &WorkerReport| report.role == "leader";
+    let is_leader = WorkerReport::is_leader;
     let with_leader = reports.into_iter().filter(|report| is_leader(report) || report.leader.is_some());
     let latest = with_leader.max_by_key(|report| (report.term, is_leader(report)))?;
     if is_leader(latest) { Some(latest.index) } else { latest.leader }
@@ -85,10 +86,10 @@ pub(super) fn confirmed_leader<'a>(reports: impl Iterator<Item = &'a WorkerRepor
     let leader = reported_leader(reports.clone())?;
     let own = reports.clone().find(|report| report.index == leader)?;
     // A closed or stalled member has no such role.
-    let may_be_elected = ["follower", "candidate"].contains(&own.role.as_str());
+    let may_be_elected = matches!(own.role, Some(RaftRole::Follower | RaftRole::Candidate));
     let was_just_elected =
         reports.into_iter().any(|other| other.leader == Some(leader) && other.term > own.term);
-    (own.role == "leader" || may_be_elected && was_just_elected).then_some(leader)
+    (own.is_leader() || may_be_elected && was_just_elected).then_some(leader)
 }
 
 /// Updates leaders and voters, which the topology does not record, from the reports of live workers. A group
@@ -226,10 +227,10 @@ mod tests {
         let mut view =
             ClusterView { groups: vec![group(0, &[0, 1, 2]), group(3, &[3, 4])], ..ClusterView::default() };
         view.groups[1].incarnation = 2;
-        let report = |index: u32, group: u32, role: &str, term| WorkerReport {
+        let report = |index: u32, group: u32, role, term| WorkerReport {
             index,
             group,
-            role: role.into(),
+            role: Some(role),
             term,
             applied: term,
             leader: Some(1),
@@ -238,13 +239,17 @@ mod tests {
         };
         let before = view.clone();
         // Neither report counts: worker 3 reports an earlier incarnation, and worker 9 is not a member.
-        apply_reports(&mut view, &[&report(3, 3, "leader", 9), &report(9, 0, "leader", 9)]);
+        apply_reports(&mut view, &[&report(3, 3, RaftRole::Leader, 9), &report(9, 0, RaftRole::Leader, 9)]);
         assert!(view.groups[0].members.iter().all(|member| !member.voter));
         assert_eq!(view.leaders(), BTreeMap::new());
         assert_eq!(view.groups[1], before.groups[1]);
         apply_reports(
             &mut view,
-            &[&report(0, 0, "leader", 4), &report(1, 0, "follower", 4), &report(2, 0, "follower", 5)],
+            &[
+                &report(0, 0, RaftRole::Leader, 4),
+                &report(1, 0, RaftRole::Follower, 4),
+                &report(2, 0, RaftRole::Follower, 5),
+            ],
         );
         assert_eq!(view.leaders(), BTreeMap::from([(0, 1)]), "the higher term wins");
         let voters: Vec<bool> = view.groups[0].members.iter().map(|member| member.voter).collect();
@@ -253,7 +258,7 @@ mod tests {
         assert!(!view.set_leaders(&BTreeMap::from([(0, 1), (3, 9), (7, 7)])));
         assert!(view.set_leaders(&BTreeMap::from([(0, 2), (3, 4)])));
         assert_eq!(view.leaders(), BTreeMap::from([(0, 2), (3, 4)]));
-        apply_reports(&mut view, &[&report(2, 0, "learner", 5)]);
+        apply_reports(&mut view, &[&report(2, 0, RaftRole::Learner, 5)]);
         assert_eq!(view.leaders(), BTreeMap::new(), "the leaders themselves are silent");
     }
 

@@ -113,7 +113,7 @@ impl Node {
         if self.is_cut_off() || self.check_routes().is_err() || self.is_worker() && self.group().is_none() {
             return None;
         }
-        if self.is_worker() && self.stats().raft.role != "leader" {
+        if self.is_worker() && !self.stats().raft.is_leader() {
             sleep(HEAD_START).await;
         }
         let mut affinity =

@@ -15,7 +15,7 @@ use super::shared::{Event, Exit, spawn_thread};
 use super::start::start;
 use super::storage::{CloseReason, Lifecycle};
 use super::worker::verify;
-use crate::api::Quarantine;
+use crate::api::{NodeState, Quarantine};
 use crate::backoff::Backoff;
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
@@ -185,7 +185,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
                 log::warn!("in 30 days, {error}");
             }
         }
-        let stalled = node.store().state() == "stalled";
+        let stalled = node.store().state() == NodeState::Stalled;
         match (std::mem::replace(&mut was_stalled, stalled), stalled) {
             (false, true) => log::warn!(
                 "the store is stalled: its disk is not completing writes, or its replica thread is stuck"

@@ -60,7 +60,7 @@ pub use storage::{bootstrap, topology};
 pub use worker::NodeStats;
 
 use crate::activity::Activity;
-use crate::api::{ClusterView, MasterStatus};
+use crate::api::{ClusterView, MasterStatus, NodeState};
 use crate::clock::Instant;
 use crate::cluster::waiting::Cause;
 use crate::error::{Error, ErrorCode, Result};
@@ -294,8 +294,8 @@ impl Node {
         self.is_cut_off.load(Ordering::Relaxed)
     }
 
-    /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
-    pub fn store_state(&self) -> &'static str {
+    /// Returns the state of the store.
+    pub fn store_state(&self) -> NodeState {
         self.store().state()
     }
 

@@ -2,6 +2,7 @@
 //! atomically.
 
 use super::fs_util;
+pub use crate::api::NodeKind;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::random_u64;
 use crate::version::{NEWEST_VERSION, OLDEST_VERSION};
@@ -13,26 +14,6 @@ pub const FILE_NAME: &str = "identity.json";
 
 /// The incarnation of a group in which no member has ever been promoted.
 pub const FIRST_INCARNATION: u64 = 1;
-
-/// The role of a node in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum NodeKind {
-    /// A node that manages the cluster topology.
-    Master,
-    /// A node that stores keys.
-    Worker,
-}
-
-impl NodeKind {
-    /// Returns `"master"` or `"worker"`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            NodeKind::Master => "master",
-            NodeKind::Worker => "worker",
-        }
-    }
-}
 
 /// The contents of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

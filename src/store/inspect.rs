@@ -12,7 +12,7 @@ use super::log::{SEGMENT_SIZE, SegmentLog};
 use super::state::State;
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use super::{data_dir, fs_util};
-use crate::api::VerificationStats;
+use crate::api::{NodeKind, VerificationStats};
 use crate::error::{Error, ErrorCode, Result};
 use serde::Serialize;
 use std::fs::{self, File};
@@ -24,12 +24,11 @@ use std::sync::Arc;
 pub type VerifyFn = fn(&dyn State, &mut dyn FnMut(u64)) -> Result<VerificationStats>;
 
 /// The result of inspecting a data directory.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Serialize)]
 pub struct InspectionReport {
     /// The canonical path of the directory.
     pub data: PathBuf,
-    /// `master` or `worker`.
-    pub role: &'static str,
+    pub role: NodeKind,
     /// The index of the node, if one has been assigned.
     pub index: Option<u32>,
     /// The first corrupt file that was found, and what is wrong with it.
@@ -79,10 +78,12 @@ pub fn inspect(
     })?;
     let mut report = InspectionReport {
         data: path.clone(),
-        role: identity.role.as_str(),
+        role: identity.role,
         index: identity.index,
         bytes: dir_size(&path),
-        ..InspectionReport::default()
+        corruption: None,
+        note: None,
+        values: None,
     };
     if !identity.bootstrapped {
         report.note = Some("the directory contains no data yet");

@@ -15,7 +15,7 @@ use catstore::internals::rpc::handshake::Hello;
 use catstore::internals::rpc::{Channel, Json, Method, PROTOCOL_VERSION};
 use catstore::internals::version::NEWEST_VERSION;
 use catstore_client::api::slots::HASH_SLOT_COUNT;
-use catstore_client::api::{ClusterView, WorkerReport};
+use catstore_client::api::{ClusterView, NodeState, RaftRole, WorkerReport};
 use catstore_client::error::Error;
 use catstore_harness::http_client::connect_with_timeout;
 use catstore_harness::{
@@ -142,7 +142,7 @@ impl Simulation {
             uuid,
             address,
             data,
-            state: "open".into(),
+            state: NodeState::Open,
             ..WorkerReport::default()
         };
         let topology_version = (1, field("epoch"));
@@ -168,7 +168,7 @@ impl Simulation {
     fn update_report(&self, report: &mut WorkerReport) {
         let view = self.view.read();
         let Some(group) = view.group(report.group) else { return };
-        report.role = if report.index == report.group { "leader" } else { "follower" }.into();
+        report.role = Some(if report.index == report.group { RaftRole::Leader } else { RaftRole::Follower });
         report.voters = group.members.iter().map(|member| member.index).collect();
         report.leader = Some(report.group);
         report.in_contact.clone_from(&report.voters);

@@ -12,6 +12,7 @@ mod items;
 mod json;
 mod location;
 mod names;
+mod node_state;
 mod quarantine;
 mod removal;
 mod slot_migration;
@@ -40,6 +41,7 @@ pub use json::{
 };
 pub use location::Location;
 pub use names::{is_name_of, short_name};
+pub use node_state::{NodeKind, NodeState, RaftRole};
 pub use quarantine::Quarantine;
 pub use removal::RemovalReason;
 pub use slot_migration::{

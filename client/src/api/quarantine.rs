@@ -1,5 +1,6 @@
 //! The reasons why a replica takes no part in its group.
 
+use super::NodeState;
 use crate::error::{Error, ErrorCode};
 use serde::{Deserialize, Serialize};
 
@@ -30,8 +31,16 @@ impl Quarantine {
         }
     }
 
-    /// Returns `outdated` or `diverged`, which is also the state that the node reports.
+    /// Returns the state that the node reports.
+    pub fn state(self) -> NodeState {
+        match self {
+            Quarantine::Outdated => NodeState::Outdated,
+            Quarantine::Diverged => NodeState::Diverged,
+        }
+    }
+
+    /// Returns `outdated` or `diverged`.
     pub fn as_str(self) -> &'static str {
-        self.code().as_str()
+        self.state().as_str()
     }
 }

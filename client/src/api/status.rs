@@ -3,7 +3,7 @@
 use super::RemovalReason;
 use super::slot_migration::{MigrationProgress, MigrationStatus, SlotSet};
 use super::slots::SlotTable;
-use super::{DatabaseReport, DatabaseStatus, Location, Obstacle, Quarantine};
+use super::{DatabaseReport, DatabaseStatus, Location, NodeState, Obstacle, Quarantine, RaftRole};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -27,10 +27,10 @@ pub struct WorkerReport {
     pub address: String,
     /// The path of the data directory.
     pub data: String,
-    /// `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
-    pub state: String,
-    /// `leader`, `follower`, `candidate` or `learner`. Empty if the worker is not open.
-    pub role: String,
+    /// The state of the worker's store.
+    pub state: NodeState,
+    /// `None` unless the worker is open.
+    pub role: Option<RaftRole>,
     /// The current Raft term.
     pub term: u64,
     /// The number of stored keys, including expired keys that have not been deleted yet. `None` unless the
@@ -156,7 +156,12 @@ pub struct ArchiveStatus {
 impl WorkerReport {
     /// Returns why the worker takes no part in its group.
     pub fn quarantine(&self) -> Option<Quarantine> {
-        Quarantine::ALL.into_iter().find(|reason| reason.as_str() == self.state)
+        Quarantine::ALL.into_iter().find(|reason| reason.state() == self.state)
+    }
+
+    /// Returns whether the worker takes itself for the leader of its group.
+    pub fn is_leader(&self) -> bool {
+        self.role == Some(RaftRole::Leader)
     }
 
     /// Describes what makes the worker slow, if anything, such as `needs 600 ms to sync its disk`.
@@ -182,7 +187,9 @@ impl WorkerReport {
     /// Returns whether the worker is open and holds a complete replica. A worker that is waiting for its
     /// first snapshot reports no voters.
     pub fn has_replica(&self) -> bool {
-        self.state == "open" && self.snapshot.is_none_or(|snapshot| snapshot.done) && !self.voters.is_empty()
+        self.state == NodeState::Open
+            && self.snapshot.is_none_or(|snapshot| snapshot.done)
+            && !self.voters.is_empty()
     }
 }
 
@@ -367,8 +374,8 @@ pub struct MasterStatus {
     pub cluster: String,
     /// The topology's epoch.
     pub epoch: u64,
-    /// `open`, `stalled`, `closed` or `failed`.
-    pub state: String,
+    /// The state of this master's store.
+    pub state: NodeState,
     /// This master's address (`host:port`).
     pub address: String,
     /// The path of this master's data directory.
@@ -389,8 +396,8 @@ pub struct MasterStatus {
     pub slots: SlotTable,
     /// The index of this master, once it is known.
     pub index: Option<u32>,
-    /// This master's Raft role: `leader`, `follower`, `candidate` or `learner`. Empty if it is not open.
-    pub role: String,
+    /// This master's Raft role, or `None` unless it is open.
+    pub role: Option<RaftRole>,
     /// The voting masters in this master's configuration (the incoming voters, if it is joint).
     pub voters: Vec<u32>,
     /// The outgoing voters of a joint configuration.
@@ -448,10 +455,10 @@ pub struct MasterStatusEntry {
     pub dead: bool,
     /// The command that restarts the master, if it is or may be down.
     pub restart_command: Option<String>,
-    /// `open`, `starting`, `stalled`, `closed`, `failed` or `unreachable`.
-    pub state: Option<String>,
-    /// `leader`, `follower`, `candidate` or `learner`. `None` unless the master is open.
-    pub role: Option<String>,
+    /// The state of the master's store.
+    pub state: Option<NodeState>,
+    /// `None` unless the master is open.
+    pub role: Option<RaftRole>,
     /// The master's catstore version.
     pub software_version: Option<String>,
 }

@@ -3,7 +3,7 @@
 mod balance;
 use super::*;
 use crate::api::slots::{HASH_SLOT_COUNT, SLOT_COUNT};
-use crate::api::{DatabaseReport, Layout, SlotSpan};
+use crate::api::{DatabaseReport, Layout, NodeState, RaftRole, SlotSpan};
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::topology::{GroupHealth, Settings, TopologyReply};
 use proptest::prelude::*;
@@ -52,8 +52,8 @@ impl TestCluster {
             index,
             group: index,
             uuid: format!("u{index}"),
-            state: "open".into(),
-            role: "leader".into(),
+            state: NodeState::Open,
+            role: Some(RaftRole::Leader),
             voters: vec![index],
             volume: Some(index.to_string()),
             disk_bytes: Some(1000 * MIB),

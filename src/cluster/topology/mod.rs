@@ -39,8 +39,8 @@ pub use recover::{RecoveredTopology, recover};
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
 use crate::api::{
-    ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry, RemovalReason, SlotSet,
-    short_name,
+    ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry, NodeKind, RemovalReason,
+    SlotSet, short_name,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -48,10 +48,6 @@ use std::fmt;
 
 /// The name of the group that a server joins unless it names another.
 pub const DEFAULT_GROUP: &str = "default";
-
-/// Node roles, as they appear in messages.
-const WORKER: &str = "worker";
-const MASTER: &str = "master";
 
 /// A group's state, apart from its members. A group without an entry has the default state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -354,10 +350,10 @@ impl Topology {
             TopologyCommand::RegisterWorker { request, alive, health } => {
                 self.register_worker(request, alive, health)
             }
-            TopologyCommand::SetWorkerDead { index, dead } => self.set_dead(WORKER, *index, *dead),
+            TopologyCommand::SetWorkerDead { index, dead } => self.set_dead(NodeKind::Worker, *index, *dead),
             TopologyCommand::Promote { index, health } => self.promote(*index, health),
             TopologyCommand::RegisterMaster { request, alive } => self.register_master(request, alive),
-            TopologyCommand::SetMasterDead { index, dead } => self.set_dead(MASTER, *index, *dead),
+            TopologyCommand::SetMasterDead { index, dead } => self.set_dead(NodeKind::Master, *index, *dead),
             TopologyCommand::UpdateSettings(settings) => self.update_settings(*settings),
             TopologyCommand::StartMigration { from, to, slots } => self.start_migration(*from, *to, slots),
             TopologyCommand::MigrationSwitched { id } => self.migration_switched(*id),
@@ -544,8 +540,8 @@ impl Topology {
         if arguments.is_empty() { "none".into() } else { arguments.join(", ") }
     }
 
-    fn set_dead(&mut self, role: &str, index: u32, dead: bool) -> CommandResult {
-        let nodes = if role == MASTER { &mut self.master_nodes } else { &mut self.workers };
+    fn set_dead(&mut self, role: NodeKind, index: u32, dead: bool) -> CommandResult {
+        let nodes = if role == NodeKind::Master { &mut self.master_nodes } else { &mut self.workers };
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
             return reject(format!("there is no {role} {index}"), SEE_STATUS);
         };

@@ -83,6 +83,7 @@ impl Topology {
 mod tests {
     use super::super::{GroupHealth, Settings, TopologyCommand};
     use super::*;
+    use crate::api::NodeState;
     use crate::cluster::messages::RegisterRequest;
     use proptest::prelude::*;
     use std::collections::BTreeSet;
@@ -99,7 +100,7 @@ mod tests {
 
     /// Makes a displaced worker leave and register again. Returns whether there was one.
     fn move_one(topology: &mut Topology) -> bool {
-        let report = WorkerReport { state: "open".into(), voters: vec![0], ..WorkerReport::default() };
+        let report = WorkerReport { state: NodeState::Open, voters: vec![0], ..WorkerReport::default() };
         let Some(&index) = topology.dispensable_workers(|_| Some(&report)).first() else { return false };
         topology.apply(&TopologyCommand::DrainMember { index, accept_fewer_copies: true });
         register(topology, topology.workers[&index].location.clone());

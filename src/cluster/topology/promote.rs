@@ -16,7 +16,7 @@
 
 use super::placement::GroupAssignment;
 use super::{CommandResult, GroupEntry, Topology, TopologyReply, reject};
-use crate::api::{Quarantine, RemovalReason, WorkerReport};
+use crate::api::{NodeState, Quarantine, RemovalReason, WorkerReport};
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::reports::{latest_config_report, voters_lack_entries};
 use crate::cluster::topology::round_down_to_odd;
@@ -84,10 +84,10 @@ impl Topology {
         let live = || heartbeats.iter().filter(|(_, alive)| *alive).map(|(report, _)| *report);
         let configuration = latest_config_report(heartbeats.iter().map(|(report, _)| *report));
         let closed: Vec<u32> =
-            live().filter(|report| report.state == "closed").map(|report| report.index).collect();
-        let open = live().filter(|report| report.state == "open").map(|report| report.index);
+            live().filter(|report| report.state == NodeState::Closed).map(|report| report.index).collect();
+        let open = live().filter(|report| report.state == NodeState::Open).map(|report| report.index);
         let is_empty = |report: &&WorkerReport| {
-            report.state == "open" && report.voters.is_empty() && report.last_index == 0
+            report.state == NodeState::Open && report.voters.is_empty() && report.last_index == 0
         };
         let replicas = live().filter(|report| report.has_replica() && report.last_index > 0);
         GroupHealth {

@@ -6,11 +6,9 @@
 
 use super::placement::GroupAssignment;
 use super::promote::GroupHealth;
-use super::{
-    CommandResult, DEFAULT_GROUP, MASTER, SEE_STATUS, Topology, TopologyReply, WORKER, format_ids, reject,
-};
+use super::{CommandResult, DEFAULT_GROUP, SEE_STATUS, Topology, TopologyReply, format_ids, reject};
 use crate::api::slots::SlotTable;
-use crate::api::{NodeEntry, Quarantine, RemovalReason, is_name_of};
+use crate::api::{NodeEntry, NodeKind, Quarantine, RemovalReason, is_name_of};
 use crate::cluster::messages::RegisterRequest;
 use std::collections::BTreeMap;
 
@@ -122,7 +120,7 @@ impl Topology {
         alive: &[u32],
         health: &GroupHealth,
     ) -> CommandResult {
-        if let Some((index, group)) = self.find_registered(WORKER, request, alive)? {
+        if let Some((index, group)) = self.find_registered(NodeKind::Worker, request, alive)? {
             self.check_incarnation(index, group, request)?;
             let named = request.clone.or(request.replace);
             let in_group = |other: u32| self.workers.get(&other).is_some_and(|other| other.group == group);
@@ -217,7 +215,7 @@ impl Topology {
     }
 
     pub(super) fn register_master(&mut self, request: &RegisterRequest, alive: &[u32]) -> CommandResult {
-        let (index, lost) = match self.find_registered(MASTER, request, alive)? {
+        let (index, lost) = match self.find_registered(NodeKind::Master, request, alive)? {
             Some((index, _)) => (index, None),
             None if !self.master_nodes.is_empty() => {
                 (self.next_master_index, self.lost_master(request, alive)?)
@@ -284,7 +282,7 @@ impl Topology {
     /// in use by another process.
     fn find_registered(
         &self,
-        role: &str,
+        role: NodeKind,
         request: &RegisterRequest,
         alive: &[u32],
     ) -> Result<Option<(u32, u32)>, TopologyReply> {
@@ -307,10 +305,10 @@ impl Topology {
                 "use a newer catstore",
             );
         }
-        let nodes = if role == MASTER { &self.master_nodes } else { &self.workers };
+        let nodes = if role == NodeKind::Master { &self.master_nodes } else { &self.workers };
         let Some((index, node)) = nodes.iter().find(|(_, node)| node.uuid == *uuid) else {
             return match request.index {
-                Some(index) if role == WORKER || !nodes.is_empty() => reject(
+                Some(index) if role == NodeKind::Worker || !nodes.is_empty() => reject(
                     format!("{data} belongs to {role} {index}, which is unknown to the masters"),
                     "if they were started with a new --data, restart them with their original data \
                      directories",
@@ -330,7 +328,7 @@ impl Topology {
             }
             let advice = if request.server_group.is_some() {
                 "start the server with an empty --data".to_owned()
-            } else if role == WORKER
+            } else if role == NodeKind::Worker
                 && let Some(member) = self.members(*group).next()
             {
                 format!("rejoin group {group} with a new --data and --clone {member}")
@@ -342,7 +340,7 @@ impl Topology {
                 format!("{advice} ({data} cannot be reused, but keep it if any data is missing)"),
             );
         }
-        if role == WORKER && self.is_duplicate_snapshot(node, address) {
+        if role == NodeKind::Worker && self.is_duplicate_snapshot(node, address) {
             return Err(TopologyReply::Outdated {
                 detail: format!("{} has started from the same volume", node.address),
             });

@@ -3,7 +3,7 @@
 mod migrations;
 use super::*;
 use crate::api::slots::SLOT_COUNT;
-use crate::api::{SlotSpan, SnapshotProgress, WorkerReport};
+use crate::api::{NodeState, SlotSpan, SnapshotProgress, WorkerReport};
 use proptest::prelude::*;
 
 fn topology() -> Topology {
@@ -399,7 +399,7 @@ fn group_health_ignores_other_groups_and_incarnations() {
     let report = |index: u32, uuid: &str, applied| WorkerReport {
         index,
         uuid: uuid.into(),
-        state: "open".into(),
+        state: NodeState::Open,
         applied,
         last_index: applied,
         last_term: 2,
@@ -407,7 +407,7 @@ fn group_health_ignores_other_groups_and_incarnations() {
         ..WorkerReport::default()
     };
     let newest = WorkerReport { voters: vec![0, 1, 2], outgoing_voters: vec![0], ..report(1, "b", 9) };
-    let closed = WorkerReport { state: "closed".into(), voters: Vec::new(), ..report(2, "c", 0) };
+    let closed = WorkerReport { state: NodeState::Closed, voters: Vec::new(), ..report(2, "c", 0) };
     let snapshot = Some(SnapshotProgress { done: false, ..SnapshotProgress::default() });
     let installing = WorkerReport { snapshot, voters: Vec::new(), ..report(3, "d", 3) };
     let unknown = WorkerReport { uuid: "other".into(), ..report(3, "d", 99) };

@@ -2,7 +2,7 @@
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
 use super::{member, status};
-use crate::api::{ClusterView, GroupState, MasterStatus, Problem, PromoteReply, RecoverRequest};
+use crate::api::{ClusterView, GroupState, MasterStatus, NodeState, Problem, PromoteReply, RecoverRequest};
 use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
@@ -284,7 +284,7 @@ impl PromoteArgs {
 /// Returns whether most of the masters that vote have told this client that they are open.
 fn is_majority_open(status: &MasterStatus) -> bool {
     let voters = status.masters.iter().filter(|master| status.voters.contains(&master.index));
-    let open = voters.filter(|master| master.state.as_deref() == Some("open"));
+    let open = voters.filter(|master| master.state == Some(NodeState::Open));
     2 * open.count() > status.voters.len()
 }
 

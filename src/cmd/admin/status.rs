@@ -3,8 +3,8 @@
 
 use super::database_table;
 use crate::api::{
-    DatabaseStatus, GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, WorkerReport,
-    WorkerStatus, short_name,
+    DatabaseStatus, GroupState, GroupStatus, MasterStatus, MasterStatusEntry, NodeEntry, NodeState,
+    WorkerReport, WorkerStatus, short_name,
 };
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -183,7 +183,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
         if status.voters.contains(&master.index) && !is_sound(master)
             || master.alive == Some(false) && votes_in_group(master)
         {
-            let problem = if master.state.as_deref() == Some("open") {
+            let problem = if master.state == Some(NodeState::Open) {
                 "does not keep up with the masters"
             } else {
                 "is not serving"
@@ -261,7 +261,7 @@ fn reason(group: &GroupStatus) -> &str {
 }
 
 fn is_sound(master: &MasterStatusEntry) -> bool {
-    master.state.as_deref() == Some("open") && master.keeps_up != Some(false)
+    master.state == Some(NodeState::Open) && master.keeps_up != Some(false)
 }
 
 /// Returns the worker that shares a server with `master`.
@@ -320,29 +320,31 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
         let reply = addresses.iter().zip(&replies).find(|(address, _)| **address == master.address);
         let state = match reply.map(|(_, reply)| reply) {
             // Another master has taken over the address.
-            Some(Ok(reply)) if reply.index.is_some_and(|index| index != master.index) => "unreachable",
+            Some(Ok(reply)) if reply.index.is_some_and(|index| index != master.index) => {
+                NodeState::Unreachable
+            }
             Some(Ok(reply)) => {
                 // Others still name a leader for a while after it has stepped down.
                 master.leader &= is_leader(reply);
-                master.role = Some(reply.role.clone()).filter(|role| !role.is_empty());
+                master.role = reply.role;
                 master.software_version = Some(reply.software_version.clone());
-                reply.state.as_str()
+                reply.state
             }
             Some(Err(error)) => match error.code() {
-                ErrorCode::Closed => "closed",
-                ErrorCode::StorageFailure | ErrorCode::Internal | ErrorCode::Corrupt => "failed",
-                code if code.is_unavailable() => "starting",
-                _ => "unreachable",
+                ErrorCode::Closed => NodeState::Closed,
+                ErrorCode::StorageFailure | ErrorCode::Internal | ErrorCode::Corrupt => NodeState::Failed,
+                code if code.is_unavailable() => NodeState::Starting,
+                _ => NodeState::Unreachable,
             },
-            None => "unreachable",
+            None => NodeState::Unreachable,
         };
-        master.state = Some(state.to_owned());
-        master.alive = Some(state != "unreachable");
-        if state != "unreachable" {
+        master.state = Some(state);
+        master.alive = Some(state != NodeState::Unreachable);
+        if state != NodeState::Unreachable {
             master.restart_command = None;
         }
         // A follower names a failed leader until the next election.
-        master.leader &= state == "open";
+        master.leader &= state == NodeState::Open;
     }
     if !status.masters.iter().any(|master| master.leader) {
         status.leader = None;
@@ -371,12 +373,12 @@ impl<'a> SingleServer<'a> {
         if matches!(self.group.state, GroupState::Healthy | GroupState::Degraded) {
             return self.group.fault_tolerance.clone();
         }
-        match self.server.live_report().map(|report| (report.state.as_str(), report.disk_full)) {
+        match self.server.live_report().map(|report| (report.state, report.disk_full)) {
             Some((_, true)) => {
                 format!("unavailable for new data: {label} has a full disk; delete keys or free some space")
             }
-            Some(("closed", _)) => format!("unavailable: {label} is closed"),
-            Some(("stalled", _)) => format!("unavailable: {label} is stalled; check its disk"),
+            Some((NodeState::Closed, _)) => format!("unavailable: {label} is closed"),
+            Some((NodeState::Stalled, _)) => format!("unavailable: {label} is stalled; check its disk"),
             Some(_) | None => format!("unavailable: {label} is not serving; if this lasts, check its log"),
         }
     }
@@ -400,7 +402,7 @@ impl<'a> SingleServer<'a> {
         );
         out += &format!("\n{}\n", self.verdict());
         out += &worker_notes(status, server);
-        if status.state != "open" {
+        if status.state != NodeState::Open {
             out +=
                 &format!("databases and tokens cannot be changed, because their store is {}\n", status.state);
         }
@@ -618,9 +620,9 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
     let mut out = String::new();
     for master in status.masters.iter().filter(|master| master.server) {
         let name = master_label(status, master);
-        out += &match (server_of(status, master), master.state.as_deref().unwrap_or_default()) {
+        out += &match (server_of(status, master), master.state.unwrap_or(NodeState::Unreachable)) {
             // It has never been in a group, and is harmless unless it votes.
-            (None, "unreachable")
+            (None, NodeState::Unreachable)
                 if status.workers.iter().all(|worker| worker.entry.address != master.address) =>
             {
                 if !status.voters.contains(&master.index) {
@@ -628,16 +630,16 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
                 }
                 format!("{name} stopped while it was joining: start it, or another server\n")
             }
-            (None, "unreachable") => {
+            (None, NodeState::Unreachable) => {
                 format!("{name} is down, and in no group: start it, or run `catstore drain {name}`\n")
             }
             (None, _) => format!("{name} is joining; its log and its /health say what it is waiting for\n"),
             (Some(server), _) if is_sound(master) || server.alive != Some(true) => continue,
-            (Some(_), "open") => format!("the master of {name} does not keep up with its leader\n"),
-            (Some(_), "closed") => {
+            (Some(_), NodeState::Open) => format!("the master of {name} does not keep up with its leader\n"),
+            (Some(_), NodeState::Closed) => {
                 format!("the master of {name} is closed: catstore open --master {}\n", master.address)
             }
-            (Some(_), "unreachable") => format!("{name} does not answer at {}\n", master.address),
+            (Some(_), NodeState::Unreachable) => format!("{name} does not answer at {}\n", master.address),
             (Some(_), state) => format!("the master of {name} is not serving ({state}); see its log\n"),
         };
     }
@@ -664,7 +666,9 @@ fn masters(status: &MasterStatus) -> String {
     let row = |MasterStatusEntry {
                    index, address, state, role, software_version, data, ..
                }: &MasterStatusEntry| {
-        let [state, role, software_version] = [state, role, software_version].map(|cell| or_dash(cell.as_ref()));
+        let state = or_dash(*state);
+        let role = or_dash(*role);
+        let software_version = or_dash(software_version.as_ref());
         format!("{index}\t{address}\t{state}\t{role}\t{software_version}\t{data}")
     };
     let mut out = text::format_table(
@@ -672,19 +676,18 @@ fn masters(status: &MasterStatus) -> String {
         &[0],
         masters.iter().filter(|master| !master.server).map(row),
     );
-    let has_state = |master: &MasterStatusEntry, state| master.state.as_deref() == Some(state);
     for master in masters.iter().filter(|master| !master.server) {
         let MasterStatusEntry { index, address, restart_command, .. } = master;
         if let Some(restart_command) = restart_command {
             out += &format!("master {index} is unreachable\n  restart it: {restart_command}\n");
         }
-        if has_state(master, "open") && !is_sound(master) {
+        if master.state == Some(NodeState::Open) && !is_sound(master) {
             out += &format!("master {index} does not keep up with its leader\n");
         }
-        if has_state(master, "stalled") {
+        if master.state == Some(NodeState::Stalled) {
             out += &format!("master {index} is stalled: check its disk\n");
         }
-        if has_state(master, "closed") {
+        if master.state == Some(NodeState::Closed) {
             out += &format!("master {index} is closed: catstore open --master {address}\n");
         }
     }
@@ -713,7 +716,7 @@ fn worker_state(worker: &WorkerStatus) -> &str {
         (None, _) => "unknown",
         (Some(false), _) => "down",
         (Some(true), Some(report)) if report.disk_full => "disk full",
-        (Some(true), Some(report)) => &report.state,
+        (Some(true), Some(report)) => report.state.as_str(),
         // The worker is reachable but not serving, so it sent no report.
         (Some(true), None) => "not open",
     }
@@ -729,7 +732,7 @@ fn worker_row(status: &MasterStatus, worker: &WorkerStatus) -> String {
     // A failed leader's last heartbeat may make it appear alive for a short time after its successor is elected.
     let leader = status.groups.iter().find(|other| other.group == *group).and_then(|group| group.leader);
     let is_deposed =
-        |report: &WorkerReport| report.role == "leader" && leader.is_some_and(|leader| leader != *index);
+        |report: &WorkerReport| report.is_leader() && leader.is_some_and(|leader| leader != *index);
     let live_report = live_report.filter(|report| !is_deposed(report));
     let role = or_dash(live_report.map(role));
     let lag = or_dash(live_report.and_then(|report| lag(status, report)));
@@ -751,8 +754,8 @@ fn role(report: &WorkerReport) -> String {
         Some(snapshot) => {
             format!("copying {}%", 100 * snapshot.bytes / snapshot.total_bytes.max(snapshot.bytes).max(1))
         }
-        None if report.state == "open" && report.voters.is_empty() => "joining".to_owned(),
-        None => report.role.clone(),
+        None if report.state == NodeState::Open && report.voters.is_empty() => "joining".to_owned(),
+        None => or_dash(report.role),
     }
 }
 
@@ -804,7 +807,7 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
     } else if let Some(report) = worker.live_report() {
         let [repaired, unrecoverable] = [report.repaired_values, report.unrecoverable_values]
             .map(|count| text::pluralize(count, "corrupt value"));
-        if report.state == "closed" && worker.entry.server {
+        if report.state == NodeState::Closed && worker.entry.server {
             text += &format!("{label} is closed: catstore open {argument}\n");
         }
         if let Some(path) = &report.set_aside {
@@ -854,13 +857,14 @@ fn group_label(status: &GroupStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::RaftRole;
     use crate::api::SnapshotProgress;
 
-    fn worker(index: u32, role: &str, alive: bool) -> WorkerStatus {
+    fn worker(index: u32, role: RaftRole, alive: bool) -> WorkerStatus {
         let report = WorkerReport {
             index,
-            state: "open".into(),
-            role: role.into(),
+            state: NodeState::Open,
+            role: Some(role),
             keys: Some(12),
             bytes: Some(2048),
             last_index: 20,
@@ -885,14 +889,14 @@ mod tests {
         }
     }
 
-    fn master(index: u32, role: &str) -> MasterStatusEntry {
+    fn master(index: u32, role: RaftRole) -> MasterStatusEntry {
         MasterStatusEntry {
             index,
             address: format!("127.0.0.1:30{index}0"),
             data: "/m".into(),
-            state: Some("open".into()),
-            role: Some(role.into()),
-            leader: role == "leader",
+            state: Some(NodeState::Open),
+            role: Some(role),
+            leader: role == RaftRole::Leader,
             ..MasterStatusEntry::default()
         }
     }
@@ -919,19 +923,19 @@ mod tests {
             obstacles: Vec::new(),
             migration: None,
         };
-        let mut removed = worker(3, "", false);
+        let mut removed = worker(3, RaftRole::Follower, false);
         removed.entry.removal_reason = Some(crate::api::RemovalReason::ReplacedByWorker(2));
         MasterStatus {
             cluster: "c0ffee".into(),
             address: "127.0.0.1:3000".into(),
             epoch: 3,
-            masters: vec![master(0, "leader")],
+            masters: vec![master(0, RaftRole::Leader)],
             leader: Some(0),
             voters: vec![0],
             workers: vec![
-                worker(0, "leader", true),
-                worker(1, "follower", true),
-                worker(2, "", false),
+                worker(0, RaftRole::Leader, true),
+                worker(1, RaftRole::Follower, true),
+                worker(2, RaftRole::Follower, false),
                 removed,
             ],
             groups: vec![group],
@@ -1029,7 +1033,7 @@ mod tests {
 
     #[test]
     fn reports_repaired_and_unrecoverable_values() {
-        let mut worker = worker(1, "follower", true);
+        let mut worker = worker(1, RaftRole::Follower, true);
         assert_eq!(worker_notes(&status(), &worker), "");
         let report = worker.report.as_mut().unwrap();
         report.repaired_values = 1;
@@ -1044,15 +1048,15 @@ mod tests {
     #[test]
     fn unavailable_masters_are_listed_with_advice() {
         let mut status = status();
-        status.masters.extend([master(1, "follower"), master(2, "follower")]);
+        status.masters.extend([master(1, RaftRole::Follower), master(2, RaftRole::Follower)]);
         status.voters = vec![0, 1, 2];
         assert!(render(&status).contains("\nthe 3 masters tolerate 1 failure\n"));
-        status.masters[1].state = Some("unreachable".into());
+        status.masters[1].state = Some(NodeState::Unreachable);
         status.masters[1].restart_command = Some("catstore master 3010".into());
         let text = render(&status);
         assert!(text.contains("master 1 is unreachable\n  restart it: catstore master 3010\n"), "{text}");
         assert!(text.contains("\nthe 3 masters tolerate 0 failures\n"), "{text}");
-        status.masters[2].state = Some("closed".into());
+        status.masters[2].state = Some(NodeState::Closed);
         assert!(render(&status).contains("master 2 is closed: catstore open --master 127.0.0.1:3020\n"));
         status.masters[0].leader = false;
         assert!(render(&status).contains("\nthe masters have no leader: the topology cannot change"));
@@ -1062,13 +1066,13 @@ mod tests {
 
     #[test]
     fn deposed_leader_is_not_shown_as_leader() {
-        assert!(worker_row(&status(), &worker(0, "leader", true)).contains("leader"));
-        assert!(!worker_row(&status(), &worker(1, "leader", true)).contains("leader"));
+        assert!(worker_row(&status(), &worker(0, RaftRole::Leader, true)).contains("leader"));
+        assert!(!worker_row(&status(), &worker(1, RaftRole::Leader, true)).contains("leader"));
     }
 
     #[test]
     fn role_shows_snapshot_progress() {
-        let mut report = worker(1, "learner", true).report.unwrap();
+        let mut report = worker(1, RaftRole::Learner, true).report.unwrap();
         report.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
         assert_eq!(role(&report), "copying 45%");
         report.snapshot = None;

@@ -2,7 +2,7 @@
 //! other replicas. With `--data DIR`, checks the directory of a stopped or closed node without modifying it.
 
 use super::member;
-use crate::api::{ClusterView, Verification, VerificationState, VerificationStats};
+use crate::api::{ClusterView, NodeKind, Verification, VerificationState, VerificationStats};
 use crate::client::Client;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
@@ -153,8 +153,8 @@ fn verify_dir(data: &Path) -> Result<Report> {
     let InspectionReport { role, index, values: stats, corruption, note, .. } = &inspection;
     let index = index.map_or_else(|| "IDX".to_owned(), |index| index.to_string());
     let replace_hint = match *role {
-        "worker" => format!("replace the worker with catstore worker PORT --replace {index}"),
-        _ => "see docs/operations/recover.md for how to replace a lost master".to_owned(),
+        NodeKind::Worker => format!("replace the worker with catstore worker PORT --replace {index}"),
+        NodeKind::Master => "see docs/operations/recover.md for how to replace a lost master".to_owned(),
     };
     let repair_hint = format!(
         "start or open worker {index} and run `catstore verify {index}` to repair it, or {replace_hint}"

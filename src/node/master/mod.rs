@@ -446,11 +446,11 @@ impl Master {
         let leader = stats.leader == Some(index);
         let is_up = leader || self.index.get() == Some(&index);
         // Only the leader is in contact with all other masters.
-        let alive = (is_up || stats.role == "leader").then(|| is_up || stats.active.contains(&index));
+        let alive = (is_up || stats.is_leader()).then(|| is_up || stats.active.contains(&index));
         // `--join` has no effect on an intact data directory, and keeps an empty one from creating a new
         // cluster.
         let others = self.topology().masters.clone().into_iter().filter(|master| *master != entry.address);
-        let restart = restart_command("master", entry, "--join", &others.collect::<Vec<_>>());
+        let restart = restart_command(NodeKind::Master, entry, "--join", &others.collect::<Vec<_>>());
         MasterStatusEntry {
             index,
             address: entry.address.clone(),
@@ -459,7 +459,7 @@ impl Master {
             location: entry.location.clone(),
             leader,
             alive,
-            keeps_up: (stats.role == "leader").then(|| is_up || stats.keeping_up.contains(&index)),
+            keeps_up: (stats.is_leader()).then(|| is_up || stats.keeping_up.contains(&index)),
             server: entry.server,
             dead: entry.dead,
             restart_command: (alive != Some(true)).then_some(restart),
@@ -511,7 +511,7 @@ impl Master {
             awaits_restore: topology.settings.awaits_restore,
             cluster: topology.cluster.clone(),
             epoch: topology.epoch,
-            state: self.store.state().to_owned(),
+            state: self.store.state(),
             address: self.shared.address().to_owned(),
             data: self.store.data_dir(),
             software_version: SOFTWARE_VERSION.to_owned(),
@@ -521,7 +521,7 @@ impl Master {
             databases,
             slots: topology.slots.clone(),
             index: self.index.get().copied(),
-            role: stats.role.to_owned(),
+            role: stats.role,
             masters: masters.map(|(index, entry)| self.master_entry(*index, entry, &stats)).collect(),
             leader: stats.leader,
             voters: stats.voters,
@@ -580,13 +580,13 @@ fn worker_status(
             .map(|heartbeat| u64::try_from(heartbeat.received_at.elapsed().as_millis()).unwrap_or(u64::MAX)),
         report: heartbeat.and_then(|heartbeat| heartbeat.report.clone()),
         restart_command: (alive == Some(false) && entry.removal_reason.is_none())
-            .then(|| restart_command("worker", entry, "--master", &topology.masters)),
+            .then(|| restart_command(NodeKind::Worker, entry, "--master", &topology.masters)),
         absence: None,
     }
 }
 
 /// Returns the command that restarts a node on its host, with `masters` as the value of `option`.
-fn restart_command(role: &str, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
+fn restart_command(role: NodeKind, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
     if entry.server {
         // Its options, such as its peers, are the same on every machine, but only the operator knows them.
         return format!(

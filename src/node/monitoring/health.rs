@@ -10,7 +10,7 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use crate::api::{SlotSet, short_name};
+use crate::api::{RaftRole, SlotSet, short_name};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
@@ -122,7 +122,7 @@ impl Observer {
             let name = short_name(node.address(), members.map(|member| member.address.as_str()));
             audit::record(audit::CLUSTER, format_args!("{name} {event}"));
         };
-        if role == "leader" && (role, term) != (self.replication.role, self.replication.term) {
+        if role == Some(RaftRole::Leader) && (role, term) != (self.replication.role, self.replication.term) {
             record(&format!("was elected leader of group {}", node.group().unwrap_or_default()));
         }
         // The masters, which record most events, may have lost their majority too.

@@ -4,7 +4,7 @@
 //! them, together with the replica's statistics, into a `Scrape`, which `prometheus-client` encodes.
 
 use crate::activity::Statistics;
-use crate::api::{Cause, DatabaseStatus};
+use crate::api::{Cause, DatabaseStatus, RaftRole};
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{Pool, pools};
@@ -110,7 +110,7 @@ impl Scrape {
             certificate_expiry: node.options().tls.as_ref().and_then(|tls| tls.expiry()),
             groups: status.iter().flat_map(count_groups).collect(),
             databases: status.iter().flat_map(|status| status.databases.clone()).collect(),
-            master_voters_down: status.filter(|status| status.role == "leader").map(|status| {
+            master_voters_down: status.filter(|status| status.role == Some(RaftRole::Leader)).map(|status| {
                 let down = status.masters.iter().filter(|master| master.keeps_up == Some(false));
                 down.filter(|master| status.voters.contains(&master.index)).count() as u64
             }),
@@ -337,7 +337,7 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
         ("catstore_raft_commands_applied", "Commands applied. One entry can hold many.", replica.commands),
         ("catstore_repaired_values", "Corrupt values repaired from other members.", replica.repaired),
     ];
-    let is_leader = u64::from(replica.role == "leader");
+    let is_leader = u64::from(replica.is_leader());
     let gauges = [
         (
             "catstore_unrecoverable_values",
@@ -375,7 +375,7 @@ fn encode_replica(encoder: &mut DescriptorEncoder<'_>, stats: &NodeStats) -> fmt
 
     let help = "Raft role of this node, given by the role label. Always 1.";
     let mut role = encoder.encode_descriptor("catstore_raft_role", help, None, MetricType::Gauge)?;
-    role.encode_family(&[("role", replica.role)])?.encode_gauge(&1_u64)?;
+    role.encode_family(&[("role", replica.role.map_or("none", RaftRole::as_str))])?.encode_gauge(&1_u64)?;
 
     let help = "Members of this node's Raft group, by kind.";
     let mut members = encoder.encode_descriptor("catstore_raft_members", help, None, MetricType::Gauge)?;
@@ -456,7 +456,12 @@ mod tests {
 
     #[test]
     fn every_metric_has_help_and_uses_base_units() {
-        let raft = ReplicaStats { role: "leader", voters: vec![0, 1], syncs: 7, ..ReplicaStats::default() };
+        let raft = ReplicaStats {
+            role: Some(RaftRole::Leader),
+            voters: vec![0, 1],
+            syncs: 7,
+            ..ReplicaStats::default()
+        };
         let snapshot = Scrape {
             replication_lag: Some(Duration::from_millis(250)),
             replica: Some(NodeStats { raft, has_replica: true, ..NodeStats::default() }),

@@ -8,7 +8,7 @@ pub mod topology;
 
 use super::peers::endpoints::DirectoryInfo;
 use super::peers::transport::Transport;
-use crate::api::Quarantine;
+use crate::api::{NodeState, Quarantine};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
@@ -103,7 +103,7 @@ pub trait Lifecycle: Send + Sync {
     /// Returns the free disk space below which writes are rejected, in bytes.
     fn disk_reserve(&self) -> u64;
     /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
-    fn state(&self) -> &'static str;
+    fn state(&self) -> NodeState;
     /// Opens the store if it is closed, and returns `false` if it was already open. Blocks. Fails with `Overloaded`
     /// during a concurrent open or close.
     fn open(&self) -> Result<bool>;
@@ -272,15 +272,16 @@ impl<M: StateMachine> Lifecycle for Store<M> {
         self.options.reserve
     }
 
-    fn state(&self) -> &'static str {
+    fn state(&self) -> NodeState {
         match self.replica().map_err(|error| error.code()) {
-            Ok(replica) if replica.failure().is_some() => "failed",
-            Ok(replica) if replica.is_stalled() => "stalled",
-            Ok(_) => "open",
-            Err(code) if code.is_unavailable() => "starting",
-            Err(ErrorCode::Closed) => "closed",
-            Err(code @ (ErrorCode::Outdated | ErrorCode::Diverged)) => code.as_str(),
-            Err(_) => "failed",
+            Ok(replica) if replica.failure().is_some() => NodeState::Failed,
+            Ok(replica) if replica.is_stalled() => NodeState::Stalled,
+            Ok(_) => NodeState::Open,
+            Err(code) if code.is_unavailable() => NodeState::Starting,
+            Err(ErrorCode::Closed) => NodeState::Closed,
+            Err(ErrorCode::Outdated) => NodeState::Outdated,
+            Err(ErrorCode::Diverged) => NodeState::Diverged,
+            Err(_) => NodeState::Failed,
         }
     }
 

@@ -297,10 +297,9 @@ impl Worker {
         // Report only pending migrations, because the masters already know the outcome of all others.
         let is_pending =
             |id: u64| id >= view.next_migration_id || view.migrations.iter().any(|task| task.id == id);
+        let is_leader = stats.is_leader();
         let locks = match published {
-            Some(state) if stats.role == "leader" => {
-                state.control.locks.iter().map(|lock| lock.describe()).collect()
-            }
+            Some(state) if is_leader => state.control.locks.iter().map(|lock| lock.describe()).collect(),
             Some(_) | None => Vec::new(),
         };
         WorkerReport {
@@ -311,8 +310,8 @@ impl Worker {
             start_count: self.store.start_count.load(Ordering::Relaxed),
             address: self.shared.address().to_owned(),
             data: self.store.data_dir(),
-            state: self.store.state().to_owned(),
-            role: stats.role.to_owned(),
+            state: self.store.state(),
+            role: stats.role,
             term: stats.term,
             keys: has_replica.then_some(keys),
             bytes: has_replica.then_some(bytes),
@@ -362,7 +361,7 @@ impl Worker {
             disk_full: stats.is_disk_full,
             sync_us: stats.health.sync_us,
             cpu_wait_percent: stats.health.cpu.waiting,
-            is_slow_leader: stats.role == "leader" && stats.health.bottleneck.is_some(),
+            is_slow_leader: is_leader && stats.health.bottleneck.is_some(),
             awaits_witnesses: stats.awaits_witnesses,
             failing_requests: router.failing_requests(),
             cross_slot_error: router.cross_slot_error(),

@@ -16,6 +16,7 @@
 use super::change::conf_change;
 use super::lease::Lease;
 use super::storage::LogStorage;
+pub use crate::api::RaftRole;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::Position;
@@ -56,32 +57,6 @@ const TERM_RANDOM_BITS: u32 = 24;
 /// Returns the part of `term` that counts elections, which is what operators see.
 pub fn term_number(term: u64) -> u64 {
     term >> TERM_RANDOM_BITS
-}
-
-/// The role of a member in its group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum RaftRole {
-    /// Evaluates and orders writes.
-    Leader,
-    /// A voter that follows a leader.
-    #[default]
-    Follower,
-    /// A voter that is campaigning.
-    Candidate,
-    /// A replica that does not vote.
-    Learner,
-}
-
-impl RaftRole {
-    /// Returns `leader`, `follower`, `candidate` or `learner`.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RaftRole::Leader => "leader",
-            RaftRole::Follower => "follower",
-            RaftRole::Candidate => "candidate",
-            RaftRole::Learner => "learner",
-        }
-    }
 }
 
 /// The Raft state that other threads act on.

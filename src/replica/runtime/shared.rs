@@ -25,8 +25,8 @@ const MAX_DIGESTS: usize = 16;
 /// replica is opened.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaStats {
-    /// The [`RaftRole`] as a string, or `stalled` while the replica makes no progress.
-    pub role: &'static str,
+    /// `None` while the replica makes no progress, or if there is none.
+    pub role: Option<RaftRole>,
     /// The [number](crate::replica::raft::core::term_number) of the Raft term.
     pub term: u64,
     /// The leader, if known.
@@ -74,6 +74,13 @@ pub struct ReplicaStats {
     pub repaired: u64,
     /// Corrupt values that no member could supply.
     pub unrecoverable: u64,
+}
+
+impl ReplicaStats {
+    /// Returns whether the replica leads its group, and makes progress.
+    pub fn is_leader(&self) -> bool {
+        self.role == Some(RaftRole::Leader)
+    }
 }
 
 type SnapshotCell<M> = Mutex<Option<Arc<Snapshot<M>>>>;

@@ -1,6 +1,7 @@
 //! Tests of what moves where.
 
 use super::*;
+use crate::api::RaftRole;
 
 /// Returns one group with a disk of 1,000 MiB, and databases with these numbers and sizes in MiB.
 fn with_databases(sizes: &[(u8, u64)]) -> TestCluster {
@@ -138,7 +139,7 @@ fn layouts_and_pins_apply_without_automatic_rebalancing() {
 #[test]
 fn drain_does_not_wait_for_a_group_that_is_down_but_a_share_does() {
     let mut cluster = TestCluster::new(3);
-    cluster.leaders.get_mut(&2).unwrap().role = "follower".into();
+    cluster.leaders.get_mut(&2).unwrap().role = Some(RaftRole::Follower);
     cluster.settle();
     assert_eq!(cluster.counts(), [10923, 5461, 0]);
     cluster.apply(&TopologyCommand::DrainGroup { group: 0, undo: false });

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::api::slots::{SLOT_COUNT, SlotTable};
-use crate::api::{MigrationPhase, MigrationProgress, MigrationTask, NodeEntry, SlotSet, SlotSpan};
+use crate::api::{MigrationPhase, MigrationProgress, MigrationTask, NodeEntry, RaftRole, SlotSet, SlotSpan};
 use crate::cluster::topology::GroupEntry;
 
 fn span(first: u16, last: u16) -> SlotSet {
@@ -50,7 +50,7 @@ fn report_from(topology: &Topology, index: u32) -> RecoveryReport {
         start_count: worker.start_count + 1,
         address: worker.address.clone(),
         data: worker.data.clone(),
-        role: if index == worker.group { "leader" } else { "follower" }.into(),
+        role: Some(if index == worker.group { RaftRole::Leader } else { RaftRole::Follower }),
         incarnation: topology.group(worker.group).incarnation,
         slots: topology.slots.slots_of(worker.group),
         ..WorkerReport::default()
@@ -103,7 +103,7 @@ fn only_current_leaders_are_checked_against_the_slot_table() {
     let mut stale = report_from(&before, 1);
     stale.report.slots = SlotSet::all();
     assert_eq!(recover(&[stale.clone()], 1).unwrap().topology.slots, before.slots);
-    stale.report.role = "leader".into();
+    stale.report.role = Some(RaftRole::Leader);
     assert_fails(
         &[stale.clone(), report_from(&before, 3)],
         "group 0 disagrees with the topology about 8192 slots of database 0 and 254 empty databases",

@@ -392,7 +392,7 @@ impl<M: StateMachine> Replica<M> {
         let unrecoverable =
             self.snapshot().map_or(0, |snapshot| snapshot.state.value_log().unrecoverable_count());
         ReplicaStats {
-            role: if stalled { "stalled" } else { status.role.as_str() },
+            role: if stalled { None } else { Some(status.role) },
             term: term_number(status.term),
             leader: if stalled { None } else { index_of(status.leader) },
             incarnation: self.sender.incarnation,

@@ -5,6 +5,7 @@
 //! master, and the others are read-only replicas (`node/affinity.rs`).
 
 use super::{Behavior, CommandResult, Spec, bulk, session, wait};
+use crate::api::RaftRole;
 use crate::error::ErrorCode;
 use crate::kv::Reply;
 use crate::kv::types::args::Args;
@@ -164,6 +165,6 @@ pub(super) fn replication_info(session: &Session) -> String {
             )
         }
     };
-    let raft_role = Some(session.node.stats().raft.role).filter(|role| !role.is_empty()).unwrap_or("none");
+    let raft_role = session.node.stats().raft.role.map_or("none", RaftRole::as_str);
     format!("{fields} master_repl_offset:{offset} raft_role:{raft_role}")
 }
