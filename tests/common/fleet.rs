@@ -1,12 +1,13 @@
-//! A cluster whose nodes can be killed, paused, slowed down and partitioned.
+//! A replicated cluster, whose nodes can be killed, paused, slowed down and partitioned.
 
 use super::cgroup::Cgroup;
 use super::http_client::{Reply, Session};
 use super::net::Net;
 use super::slow_faults::with_slowable_disk;
 use super::test_env::found_cluster;
-use super::{Node, NodeSpec, TestEnv, wait_until};
-use serde_json::Value;
+use super::{CmdOutput, Node, NodeSpec, TestEnv, sleep_ms, wait_until};
+use serde_json::{Value, json};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 /// A node that does not reply to a status request within this time is treated as down.
@@ -20,9 +21,10 @@ pub enum Links {
     Proxied,
 }
 
-/// One replica group. `members[i]` is the server or worker with index `i`.
+/// A replica group, and any that are added later. `members[i]` is the server or worker with index `i`.
 pub struct Fleet {
     // Field order matters: the processes must be dropped before their directories.
+    gateway: OnceLock<Node>,
     pub members: Vec<Node>,
     /// Empty if the members are servers.
     pub masters: Vec<Node>,
@@ -32,11 +34,31 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `size` servers, passing `args` to each, and waits until the group has all its voters.
-    pub fn start(size: usize, links: Links, args: &[&str]) -> Fleet {
-        let mut fleet = Fleet::empty(links);
-        fleet.members = found_cluster((0..size).map(|_| fleet.spec("server", args)).collect());
-        fleet.wait_for_voters(voter_count(size));
+    /// Starts `size` servers, passing `args` to each, and waits until they are stable. Automatic rebalancing is disabled,
+    /// so groups added later get no slots.
+    pub fn start(size: usize, args: &[&str]) -> Fleet {
+        let env = TestEnv::new();
+        Fleet::of(env.servers(size, &[&["--no-rebalance"], args].concat()), env)
+    }
+
+    /// Starts three servers, which give half of their slots to a [second group](Fleet::add_second_group).
+    pub fn start_rebalancing(args: &[&str]) -> Fleet {
+        let env = TestEnv::new();
+        Fleet::of(env.servers(3, args), env)
+    }
+
+    /// Wraps servers that were started in `env`, and waits until they are stable.
+    pub fn of(members: Vec<Node>, env: TestEnv) -> Fleet {
+        let fleet = Fleet { members, env, ..Fleet::empty(Links::Direct) };
+        fleet.wait_stable();
+        fleet
+    }
+
+    /// Starts three servers whose links can be cut.
+    pub fn start_proxied() -> Fleet {
+        let mut fleet = Fleet::empty(Links::Proxied);
+        fleet.members = found_cluster((0..3).map(|_| fleet.spec("server", &[])).collect());
+        fleet.wait_for_voters(3);
         fleet
     }
 
@@ -68,7 +90,14 @@ impl Fleet {
 
     pub fn empty(links: Links) -> Fleet {
         let net = (links == Links::Proxied).then(Net::new);
-        Fleet { members: Vec::new(), masters: Vec::new(), net, cgroups: Vec::new(), env: TestEnv::new() }
+        Fleet {
+            gateway: OnceLock::new(),
+            members: Vec::new(),
+            masters: Vec::new(),
+            net,
+            cgroups: Vec::new(),
+            env: TestEnv::new(),
+        }
     }
 
     /// Starts another master.
@@ -110,9 +139,27 @@ impl Fleet {
         self.spec("worker", &args).spawn()
     }
 
+    /// Starts three more servers, which form group 3.
+    pub fn add_second_group(&mut self) {
+        for _ in 0..3 {
+            self.members.push(self.env.join(&self.members[0], &["--group", "second"]));
+        }
+    }
+
+    /// Returns a server outside the group, which forwards every request. The first call starts it.
+    pub fn gateway(&self) -> &Node {
+        self.gateway.get_or_init(|| self.env.join_new_group(&self.members[0], &[]))
+    }
+
     /// Returns the addresses of all masters, in the format of `--master`.
     pub fn master_list(&self) -> String {
-        self.masters.iter().map(|master| master.spec.advertised()).collect::<Vec<_>>().join(",")
+        let masters = if self.masters.is_empty() { &self.members } else { &self.masters };
+        masters.iter().map(|master| master.spec.advertised()).collect::<Vec<_>>().join(",")
+    }
+
+    /// Runs a client subcommand against the masters.
+    pub fn run(&self, args: &[&str]) -> CmdOutput {
+        self.env.run(&[args, &["--master", &self.master_list()]].concat())
     }
 
     /// Returns the spec of a node that uses the links of this fleet.
@@ -180,6 +227,41 @@ impl Fleet {
         });
     }
 
+    /// Waits until all members are in the `open` state, agree on the leader and the voters, and have the
+    /// same applied index. Returns the leader's index.
+    pub fn wait_stable(&self) -> usize {
+        self.wait_for_agreement(|statuses| {
+            statuses.iter().all(|status| status["applied"] == statuses[0]["applied"])
+        })
+    }
+
+    /// Like [`Fleet::wait_stable`], for a group that is receiving writes: each member only has to apply the
+    /// entries that existed at the time of the call.
+    pub fn wait_stable_under_load(&self) -> usize {
+        let last_index =
+            self.members.iter().map(|node| worker_status(node)["last_index"].as_u64()).max().flatten();
+        self.wait_for_agreement(|statuses| {
+            statuses.iter().all(|status| status["applied"].as_u64() >= last_index)
+        })
+    }
+
+    fn wait_for_agreement(&self, condition: impl Fn(&[Value]) -> bool) -> usize {
+        let size = self.members.len();
+        let voters = voter_count(size);
+        let count = |status: &Value, field: &str| status[field].as_array().map(Vec::len);
+        wait_until("the members agree on the leader and the voters", || {
+            let statuses: Vec<Value> = self.members.iter().map(worker_status).collect();
+            let leader = statuses[0]["leader"].as_u64()?;
+            let agreed = statuses.iter().all(|status| {
+                (&status["leader"], &status["state"]) == (&leader.into(), &"open".into())
+                    && count(status, "voters") == Some(voters)
+                    && count(status, "outgoing_voters") == Some(0)
+                    && count(status, "learners") == Some(size - voters)
+            });
+            (agreed && condition(&statuses)).then_some(leader as usize)
+        })
+    }
+
     /// Waits until every worker has reached the leader's current applied index.
     pub fn wait_for_catch_up(&self) {
         let applied = |status: &Value| status["applied"].as_u64().expect("the index is a number");
@@ -200,6 +282,60 @@ impl Fleet {
                 matches!(reply.status, 200 | 201).then_some(())
             });
         }
+    }
+
+    /// Returns the output of `catstore status --json`, or `None` if the command fails.
+    fn status(&self) -> Option<Value> {
+        let output = self.run(&["status", "--json"]);
+        (output.code == 0).then(|| output.json())
+    }
+
+    /// Returns the index of the leader of `group`.
+    fn leader_of(&self, group: u64) -> Option<usize> {
+        let status = self.status()?;
+        let groups = status["groups"].as_array()?;
+        let leader = groups.iter().find(|status| status["group"] == group)?["leader"].as_u64();
+        leader.map(|leader| leader as usize)
+    }
+
+    /// Returns the index of the server that leads the masters.
+    fn master_leader(&self) -> Option<usize> {
+        let status = self.status()?;
+        let is_leader = |master: &&Value| master["leader"] == true;
+        let leader = status["masters"].as_array()?.iter().find(is_leader)?;
+        self.members.iter().position(|server| leader["address"] == server.address())
+    }
+
+    /// Returns the slot counts of both groups, and the number of active migrations.
+    pub fn slot_counts(&self) -> Option<(u64, u64, usize)> {
+        let status = self.status()?;
+        let slots = |group: u64| {
+            let groups = status["groups"].as_array()?;
+            groups.iter().find(|status| status["group"] == group)?["slots"].as_u64()
+        };
+        Some((slots(0)?, slots(3).unwrap_or(0), status["migrations"].as_array().map_or(0, Vec::len)))
+    }
+
+    /// Kills a leader and restarts it after `downtime_ms`. Successive values of `turn` select the leader of
+    /// the first group, the second group and the masters. Returns false if there is no such leader.
+    pub fn restart_leader(&mut self, turn: usize, downtime_ms: u64) -> bool {
+        let victim = match turn % 3 {
+            0 => self.leader_of(0),
+            1 => self.leader_of(3),
+            _ => self.master_leader(),
+        };
+        let Some(victim) = victim.map(|index| &mut self.members[index]) else { return false };
+        victim.kill();
+        sleep_ms(downtime_ms);
+        victim.restart();
+        true
+    }
+
+    /// Returns the servers and the gateway, each with a name for assertion messages.
+    pub fn named_nodes(&self) -> Vec<(String, &Node)> {
+        let servers = self.members.iter().enumerate();
+        let servers = servers.map(|(index, node)| (format!("server {index} ({})", role(node)), node));
+        servers.chain([("the gateway".to_owned(), self.gateway())]).collect()
     }
 
     /// Returns all nodes, masters first.
@@ -225,4 +361,36 @@ pub fn voter_count(members: usize) -> usize {
 /// Sends `GET path` to a node that may be down or unresponsive.
 pub fn try_get(port: u16, path: &str) -> Option<Reply> {
     Session::with_timeout(port, STATUS_TIMEOUT).send("GET", path, &[], None).ok()
+}
+
+/// Returns the worker's reply to `GET /worker`.
+pub fn worker_status(node: &Node) -> Value {
+    node.get("/worker").assert_status(200).json()
+}
+
+/// Returns the size of a node's keys and values in bytes, including the chunks of incomplete uploads and of
+/// deleted values that have not been removed yet.
+pub fn stored_bytes(node: &Node) -> usize {
+    let status = worker_status(node);
+    ["bytes", "unreferenced_bytes"].iter().filter_map(|name| status[name].as_u64()).sum::<u64>() as usize
+}
+
+/// Returns the worker's Raft role.
+pub fn role(node: &Node) -> String {
+    worker_status(node)["role"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Waits until each of `nodes` has applied a configuration with these nodes as its only voters. `path` is `/worker` or
+/// `/master`. Before that, a joint configuration may still need the previous voters.
+pub fn wait_until_all_vote(path: &str, nodes: &[&Node]) {
+    wait_until("the membership change has ended on every voter", || {
+        let is_settled = |node: &&Node| {
+            let status = node.get(path).json();
+            let voters = status["voters"].as_array().cloned().unwrap_or_default();
+            voters.len() == nodes.len()
+                && voters.contains(&status["index"])
+                && status["outgoing_voters"] == json!([])
+        };
+        nodes.iter().all(is_settled).then_some(())
+    });
 }

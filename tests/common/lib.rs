@@ -3,7 +3,7 @@
 //!
 //! A [`TestEnv`] isolates a test from the user's home directory and from other tests. A [`Node`] is one
 //! process: it is killed on drop, and fails the test if it logged a panic. Most tests start from a [`Cluster`] of one
-//! server, or a [`Group`] of three. A [`SplitCluster`] is for the behavior of separate masters and workers.
+//! server, or a [`Fleet`] of three. A [`SplitCluster`] is for the behavior of separate masters and workers.
 //!
 //! Use [`wait_until`] rather than sleeping for a fixed time, and [`heavy_test`] in a test that keeps a CPU busy.
 
@@ -16,18 +16,16 @@ pub mod cluster;
 pub mod collections;
 pub mod fake_clock;
 pub mod fleet;
-pub mod group;
 pub mod history;
 pub mod http_client;
 pub mod library_load;
 pub mod linearizability;
-pub mod mixed_cluster;
+pub mod moves;
 pub mod net;
 pub mod node_process;
 pub mod probes;
 pub mod random_commands;
 pub mod redis_client;
-pub mod sharded_cluster;
 pub mod slow_faults;
 pub mod tenants;
 pub mod test_env;
@@ -39,7 +37,6 @@ pub mod writers;
 
 pub use cluster::{Cluster, SplitCluster};
 pub use fleet::{Fleet, Links};
-pub use group::Group;
 pub use http_client::{Reply, Session, percent_encode};
 pub use node_process::{Node, NodeSpec};
 pub use test_env::{ChildGuard, CmdOutput, TestEnv, binary, free_port, run_command};

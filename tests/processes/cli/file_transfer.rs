@@ -1,9 +1,9 @@
 //! Files round-trip intact through curl and the CLI, via a leader, a follower, a worker of another group and
 //! a server outside the group. Covers sizes around the chunk boundaries, range requests and resumed transfers.
 
-use catstore_harness::group::stored_bytes;
+use catstore_harness::fleet::stored_bytes;
 use catstore_harness::test_env::TestEnv;
-use catstore_harness::{CmdOutput, Group, Rng, binary, counter, run_command, wait_until};
+use catstore_harness::{CmdOutput, Fleet, Rng, binary, counter, run_command, wait_until};
 use std::path::PathBuf;
 use std::process::Stdio;
 
@@ -26,9 +26,9 @@ fn curl(env: &TestEnv, arguments: &[&str]) -> CmdOutput {
 
 #[test]
 fn files_of_all_sizes_round_trip_through_every_node() {
-    let group = Group::start(2, &[]);
+    let group = Fleet::start(2, &[]);
     let env = &group.env;
-    for (name, node) in group.nodes() {
+    for (name, node) in group.named_nodes() {
         for size in [1, INITIAL_READ_SIZE, INITIAL_READ_SIZE + 1, CHUNK_SIZE, 3 * CHUNK_SIZE + 5] {
             let sent = random_file(env, "sent", size);
             let received = env.path("got");
@@ -76,15 +76,15 @@ fn files_of_all_sizes_round_trip_through_every_node() {
 #[test]
 fn interrupted_put_file_resumes() {
     // With a single worker, the byte counter includes no traffic from other replicas.
-    let group = Group::start(1, &[]);
+    let group = Fleet::start(1, &[]);
     let env = &group.env;
-    let node = &group.servers[0];
+    let node = &group.members[0];
     let sent = random_file(env, "long", 96 * CHUNK_SIZE + 3);
     let sent_path = sent.display().to_string();
     // An upload resumes at the first missing chunk. Chunks arrive out of order within a window of 16, so once 26 are
     // stored, the first 10 are among them.
     let mut command = env.command(binary());
-    command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.addresses());
+    command.args(["put-file", "long", &sent_path]).env("CATSTORE_MASTER", group.master_list());
     let mut upload = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_until("26 chunks are stored", || (stored_bytes(node) >= 26 * CHUNK_SIZE).then_some(()));
     upload.kill().unwrap();

@@ -1,7 +1,7 @@
 //! Operational features of the command line: JSON logs, configuration through the environment, `stat`,
 //! `status --check`, offline verification, token files, and the hints that commands print.
 
-use catstore_harness::{Cluster, Group, SplitCluster, TestEnv, binary, free_port, run_command, wait_until};
+use catstore_harness::{Cluster, Fleet, SplitCluster, TestEnv, binary, free_port, run_command, wait_until};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -89,16 +89,16 @@ fn stat_reports_the_metadata_of_a_key() {
 
 #[test]
 fn status_check_tells_a_degraded_cluster_from_an_unavailable_one() {
-    let mut group = Group::start(3, &[]);
-    let first = group.servers[0].address();
+    let mut group = Fleet::start(3, &[]);
+    let first = group.members[0].address();
     let check = || group.env.run(&["status", "--check", "--json", "--master", &first]);
     wait_until("the check passes", || (check().code == 0).then_some(()));
-    group.servers[2].kill();
+    group.members[2].kill();
     wait_until("the group is degraded", || {
         let output = check();
         (output.json()["workers"][2]["alive"] == false && output.code == 7).then_some(())
     });
-    group.servers[1].kill();
+    group.members[1].kill();
     let failed = wait_until("the check fails", || Some(check()).filter(|output| output.code != 7));
     assert!(failed.stderr.contains("group 0 is unavailable"), "{}", failed.stderr);
     assert!(failed.assert_exit(3).json()["groups"].is_array());
@@ -128,8 +128,8 @@ fn client_commands_explain_mistakes_in_the_node_address() {
 #[test]
 fn new_group_without_slots_explains_what_to_do() {
     let env = TestEnv::new();
-    let group = Group::of(env.servers(3, &[]), env);
-    let worker = group.env.worker(&group.servers[0]);
+    let group = Fleet::of(env.servers(3, &[]), env);
+    let worker = group.env.worker(&group.members[0]);
     worker.wait_for_log("group 3 receives no slots until it has 3 voters");
     worker.wait_for_log("--clone 3");
     wait_until("status explains how to give the group slots", || {
@@ -140,7 +140,7 @@ fn new_group_without_slots_explains_what_to_do() {
 
 #[test]
 fn clearing_a_replica_suggests_the_command_for_its_group() {
-    let group = Group::start(2, &[]);
+    let group = Fleet::start(2, &[]);
     let stderr = group.run(&["clear", "1", "--yes"]).assert_exit(4).stderr;
     assert!(stderr.contains("catstore clear 0") && !stderr.contains("/clear/"), "{stderr}");
 }

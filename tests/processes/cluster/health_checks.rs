@@ -1,6 +1,6 @@
 //! `/health`, `/readyz`, `PING`, `ROLE`, the metrics and `catstore status` report whether a node can serve.
 
-use catstore_harness::group::role;
+use catstore_harness::fleet::role;
 use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Fleet, Links, Node, SplitCluster, TestEnv, counter, free_port, wait_until};

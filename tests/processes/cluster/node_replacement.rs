@@ -1,7 +1,7 @@
 //! Replacing nodes that lost their data directory. Such a node must never vote under its old identity: its
 //! successor gets a new index, and the old directory cannot rejoin.
 
-use catstore_harness::group::wait_until_all_vote;
+use catstore_harness::fleet::wait_until_all_vote;
 use catstore_harness::{Node, NodeSpec, SplitCluster, TestEnv, copy_dir, free_port, wait_until};
 use serde_json::json;
 

@@ -8,7 +8,7 @@ use catstore_client::Client;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{
-    Group, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, wait_until,
+    Fleet, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, wait_until,
 };
 use rustix::process::Signal;
 
@@ -143,24 +143,24 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     };
     let mut servers = Vec::from(ports.map(launch));
     servers.iter_mut().for_each(Node::wait_ready);
-    let mut group = Group::of(servers, env);
-    let version = cluster_version(&group.servers[0]);
+    let mut group = Fleet::of(servers, env);
+    let version = cluster_version(&group.members[0]);
     // These clients never retry.
     let workload =
         Workload::start(&ports, WorkloadConfig { request_id_percent: 0, ..WorkloadConfig::default() });
     let mut counts = 1..;
     let mut increments = 0;
     for (index, program) in [(0, &new), (1, &new), (0, &old), (0, &new), (2, &new)] {
-        assert!(group.servers.iter().all(|server| cluster_version(server) == version));
-        let others: Vec<u16> = ports.into_iter().filter(|port| *port != group.servers[index].port).collect();
+        assert!(group.members.iter().all(|server| cluster_version(server) == version));
+        let others: Vec<u16> = ports.into_iter().filter(|port| *port != group.members[index].port).collect();
         workload.set_ports(&others);
         workload.wait_for_progress(30);
         let mut redis = Redis::connect(others[0]).unwrap();
         std::thread::scope(|scope| {
             let replacing = scope.spawn(|| {
-                group.servers[index].stop();
-                group.servers[index].spec.program.clone_from(program);
-                group.servers[index].restart();
+                group.members[index].stop();
+                group.members[index].spec.program.clone_from(program);
+                group.members[index].restart();
                 wait_until("the cluster is healthy", || {
                     (group.run(&["status", "--check"]).code == 0).then_some(())
                 });
@@ -170,22 +170,22 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
                 assert_eq!(redis.query("INCR count").unwrap(), Value::Integer(increments));
             }
         });
-        group.servers.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
+        group.members.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
     }
     let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
     wait_until("the cluster version has risen", || {
-        (!is_newer || group.servers.iter().all(|server| cluster_version(server) > version)).then_some(())
+        (!is_newer || group.members.iter().all(|server| cluster_version(server) > version)).then_some(())
     });
     workload.wait_for_progress(100);
-    group.servers.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
+    group.members.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
     assert_eq!(workload.failures(), 0, "{}", workload.last_failure());
     workload.finish_and_check(&ports);
     println!(
         "{increments} increments; the cluster version went from {version} to {}",
-        cluster_version(&group.servers[0])
+        cluster_version(&group.members[0])
     );
 
-    let server = &mut group.servers[1];
+    let server = &mut group.members[1];
     server.kill();
     if is_newer {
         let contents =

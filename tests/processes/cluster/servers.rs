@@ -1,6 +1,6 @@
 //! `catstore server`: a cluster that forms itself, replaces lost directories, grows, and rejects bad input.
 
-use catstore_harness::group::{role, wait_until_all_vote};
+use catstore_harness::fleet::{role, wait_until_all_vote};
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::slow_faults::{set_sync_delay, with_slowable_disk};

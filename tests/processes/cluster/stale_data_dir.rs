@@ -2,7 +2,7 @@
 //! rejoin. It is rejected whether or not the current member is running, and whether or not a master is
 //! reachable.
 
-use catstore_harness::group::wait_until_all_vote;
+use catstore_harness::fleet::wait_until_all_vote;
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{Fleet, Links, TestEnv, WAIT_TIMEOUT, copy_dir, free_port, wait_until};
 use serde_json::Value;

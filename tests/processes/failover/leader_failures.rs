@@ -2,7 +2,7 @@
 //!
 //! Each client has keys of its own, so it knows the reply to every command in advance.
 
-use catstore_harness::fleet::{Fleet, Links};
+use catstore_harness::fleet::Fleet;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Rng, StopOnDrop, sleep_ms, wait_until};
 use rustix::process::Signal;
@@ -88,7 +88,7 @@ impl Model {
 }
 
 fn fail_leaders(count: usize, args: &[&str]) {
-    let mut fleet = Fleet::start(3, Links::Direct, args);
+    let mut fleet = Fleet::start(3, args);
     let mut rng = Rng::from_env();
     let model = |name| Model {
         name,

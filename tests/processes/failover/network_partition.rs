@@ -5,7 +5,7 @@
 use catstore_harness::fleet::try_get;
 use catstore_harness::net::LinkState;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Links, wait_until};
+use catstore_harness::{Fleet, wait_until};
 use std::time::Duration;
 
 /// The state of the leader's (outbound, inbound) links in each scenario.
@@ -19,7 +19,7 @@ const PARTITIONS: [(LinkState, LinkState); 4] = [
 
 #[test]
 fn only_the_majority_serves_requests_during_a_partition() {
-    let mut fleet = Fleet::start(3, Links::Proxied, &[]);
+    let mut fleet = Fleet::start_proxied();
     let config = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };
     let workload = Workload::start(&fleet.ports(), config);
     for (outbound, inbound) in PARTITIONS {

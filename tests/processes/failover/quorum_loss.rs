@@ -26,7 +26,7 @@ fn stale_read(node: &Node) -> (String, Option<u64>) {
 
 #[test]
 fn minority_rejects_requests_and_loses_no_writes() {
-    let mut fleet = Fleet::start(3, Links::Direct, &["--no-rebalance"]);
+    let mut fleet = Fleet::start(3, &[]);
     let gateway = fleet.env.join_new_group(&fleet.members[0], &[]);
     let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
     for leader_survives in [true, false] {

@@ -4,14 +4,14 @@
 use catstore_harness::fleet::Fleet;
 use catstore_harness::http_client::{connect, encode_request, read_reply};
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Links, Node, sleep_ms};
+use catstore_harness::{Node, sleep_ms};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 
 #[test]
 fn acknowledged_writes_survive_replica_crashes() {
     let args = &["--reads", "quorum"];
-    let mut fleet = Fleet::start(3, Links::Direct, args);
+    let mut fleet = Fleet::start(3, args);
     let workload = Workload::start(&fleet.ports(), WorkloadConfig::default());
     for round in 0..3 {
         workload.wait_for_progress(50);
@@ -48,7 +48,7 @@ fn acknowledged_writes_survive_replica_crashes() {
 /// the leader.
 #[test]
 fn resumed_leader_serves_no_stale_reads() {
-    let mut fleet = Fleet::start(3, Links::Direct, &[]);
+    let mut fleet = Fleet::start(3, &[]);
     let workload = Workload::start(
         &fleet.ports(),
         WorkloadConfig { timeout: std::time::Duration::from_secs(2), ..WorkloadConfig::default() },

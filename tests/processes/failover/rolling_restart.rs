@@ -5,7 +5,7 @@
 use catstore_harness::fleet::voter_count;
 use catstore_harness::library_load::LibraryLoad;
 use catstore_harness::workload::{Workload, WorkloadConfig};
-use catstore_harness::{Fleet, Links, Node};
+use catstore_harness::{Fleet, Node};
 use rustix::process::Signal;
 
 type Action = fn(&mut Node, usize);
@@ -23,7 +23,7 @@ const PAUSE: Disruption = (|node, _| node.signal(Signal::STOP), |node, _| node.s
 /// Applies each disruption to every member under load. `request_id_percent` is the percentage of writes that
 /// carry a request ID.
 fn assert_no_failed_requests(members: usize, request_id_percent: u64, disruptions: [Disruption; 2]) {
-    let mut fleet = Fleet::start(members, Links::Direct, &[]);
+    let mut fleet = Fleet::start(members, &[]);
     let workload =
         Workload::start(&fleet.ports(), WorkloadConfig { request_id_percent, ..WorkloadConfig::default() });
     let library = LibraryLoad::start(&fleet.ports());

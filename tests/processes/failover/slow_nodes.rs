@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 #[test]
 fn pauses_of_any_server_cause_no_error_and_lose_no_message() {
-    let fleet = Fleet::start(3, Links::Direct, &[]);
+    let fleet = Fleet::start(3, &[]);
     let probes = Probes::start(&fleet.ports());
     for (distance_from_leader, milliseconds) in [(0, 5000), (1, 5000), (0, 900), (2, 900)] {
         pause(&fleet.members[(fleet.leader() + distance_from_leader) % 3], milliseconds);
@@ -52,7 +52,7 @@ fn leader_that_waits_for_a_cpu_hands_over() {
 
 #[test]
 fn stalled_server_is_asked_again_as_soon_as_it_is_back() {
-    let fleet = Fleet::start(3, Links::Direct, &[]);
+    let fleet = Fleet::start(3, &[]);
     let followers = fleet.followers(fleet.leader());
     let stalled = &fleet.members[followers[0]];
     let mut asking = Redis::connect(fleet.members[followers[1]].port).unwrap();
@@ -69,7 +69,7 @@ fn stalled_server_is_asked_again_as_soon_as_it_is_back() {
 #[test]
 fn subscriber_is_disconnected_at_the_first_message_that_its_node_has_missed() {
     const MESSAGES: usize = 120;
-    let fleet = Fleet::start(3, Links::Direct, &[]);
+    let fleet = Fleet::start(3, &[]);
     let leader = fleet.leader();
     let stalled = &fleet.members[(leader + 1) % 3];
     let mut publisher = Redis::connect(fleet.members[leader].port).unwrap();
@@ -102,7 +102,7 @@ fn thousands_of_clients_wait_for_an_election() {
         return;
     }
     let _turn = catstore_harness::heavy_test();
-    let mut fleet = Fleet::start(3, Links::Direct, &[]);
+    let mut fleet = Fleet::start(3, &[]);
     let leader = fleet.leader();
     let connect = |_| {
         let mut client = Redis::connect(fleet.members[(leader + 1) % 3].port).unwrap();

@@ -1,7 +1,7 @@
 //! HTTP request limits: memory use, `--max-value` enforcement and reporting of partial writes.
 
-use catstore_harness::group::worker_status;
-use catstore_harness::{Cluster, Group, Session, TestEnv, peak_rss_bytes, slot_counts, wait_until};
+use catstore_harness::fleet::worker_status;
+use catstore_harness::{Cluster, Fleet, Session, TestEnv, peak_rss_bytes, slot_counts, wait_until};
 use serde_json::{Value, json};
 
 const MIB: usize = 1 << 20;
@@ -60,10 +60,10 @@ fn receiving_worker_and_leader_both_enforce_max_value() {
     let env = TestEnv::new();
     let leader = env.server(&["--max-value", "3000000", "--no-rebalance"]);
     let follower = env.join(&leader, &["--max-value", "1000"]);
-    let group = Group::of(vec![leader, follower], env);
+    let group = Fleet::of(vec![leader, follower], env);
     assert_eq!(group.wait_stable(), 0);
-    let leader = &group.servers[0];
-    let follower = &group.servers[1];
+    let leader = &group.members[0];
+    let follower = &group.members[1];
     let gateway = group.gateway();
 
     let value = "v".repeat(1001);

@@ -2,9 +2,9 @@
 //! complete old or new value. Acknowledged values survive the loss of one replica, and the space of
 //! unreferenced chunks is reclaimed.
 
-use catstore_harness::group::{Group, stored_bytes};
+use catstore_harness::fleet::stored_bytes;
 use catstore_harness::node_process::kv;
-use catstore_harness::{Node, Rng, Session, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Node, Rng, Session, sleep_ms, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
@@ -35,7 +35,7 @@ fn get(node: &Node, key: &str) -> Option<Vec<u8>> {
 
 #[test]
 fn upload_is_atomic_when_a_replica_is_killed() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let mut rng = Rng::from_env();
     let mut acknowledged: Vec<Option<usize>> = vec![None; 3];
     let mut possible: Vec<Vec<Option<usize>>> = vec![vec![None]; 3];
@@ -43,14 +43,14 @@ fn upload_is_atomic_when_a_replica_is_killed() {
         let key = round % 3;
         let victim = rng.below(3) as usize;
         let gateway = (victim + 1 + rng.below(2) as usize) % 3;
-        let port = group.servers[gateway].port;
+        let port = group.members[gateway].port;
         let delay = rng.below(250);
         let upload =
             std::thread::spawn(move || put(port, &format!("key {key}"), &value(round, 1 + round % 4)));
         sleep_ms(delay);
-        group.servers[victim].kill();
+        group.members[victim].kill();
         sleep_ms(rng.below(300));
-        group.servers[victim].restart();
+        group.members[victim].restart();
         match upload.join().unwrap() {
             Some(200 | 201) => {
                 acknowledged[key] = Some(round);
@@ -62,7 +62,7 @@ fn upload_is_atomic_when_a_replica_is_killed() {
         }
         group.wait_stable_under_load();
         for (node, key) in [(0, key), (1, key), (2, (key + 1) % 3)] {
-            let read = get(&group.servers[node], &format!("key {key}"));
+            let read = get(&group.members[node], &format!("key {key}"));
             let number =
                 read.as_ref().map(|bytes| u64::from_be_bytes(bytes[..8].try_into().unwrap()) as usize);
             assert!(
@@ -81,9 +81,9 @@ fn upload_is_atomic_when_a_replica_is_killed() {
     assert!(acknowledged.iter().any(Option::is_some), "no upload was acknowledged");
     // Lose one replica permanently. The others must have every acknowledged value.
     let lost = group.wait_stable();
-    group.servers[lost].kill();
+    group.members[lost].kill();
     for (key, possible) in possible.iter().enumerate() {
-        for node in [1, 2].map(|step| &group.servers[(lost + step) % 3]) {
+        for node in [1, 2].map(|step| &group.members[(lost + step) % 3]) {
             let read = get(node, &format!("key {key}"));
             let number =
                 read.as_ref().map(|bytes| u64::from_be_bytes(bytes[..8].try_into().unwrap()) as usize);
@@ -96,10 +96,10 @@ fn upload_is_atomic_when_a_replica_is_killed() {
 /// reclaimed afterwards.
 #[test]
 fn slow_reader_gets_the_complete_old_value() {
-    let group = Group::start(3, &[]);
-    let leader = &group.servers[group.wait_stable()];
+    let group = Fleet::start(3, &[]);
+    let leader = &group.members[group.wait_stable()];
     let wait_for_stored_bytes = |description: &str, size: usize| {
-        for node in &group.servers {
+        for node in &group.members {
             wait_until(description, || (stored_bytes(node) == size).then_some(()));
         }
     };

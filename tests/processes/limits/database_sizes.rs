@@ -1,6 +1,6 @@
 //! A full database and a busy cache do not affect the other databases of their group.
 
-use catstore_harness::group::worker_status;
+use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, list_files, wait_until};
 

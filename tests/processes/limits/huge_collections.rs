@@ -5,10 +5,12 @@
 //! Run these tests with `make test-huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
 
 use catstore_harness::cgroup::Cgroup;
-use catstore_harness::group::{Group, worker_status};
+use catstore_harness::fleet::worker_status;
 use catstore_harness::http_client::read_line;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Node, StopOnDrop, binary, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to};
+use catstore_harness::{
+    Fleet, Node, StopOnDrop, binary, counter, list_files, peak_rss_bytes, sleep_ms, wait_up_to,
+};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -172,7 +174,7 @@ fn rdb_round_trip_in_bounded_memory() {
         let mut command = target.group.env.command("sh");
         let started = Instant::now();
         command.args(["-c", r#"echo $$ >"$0" && exec "$@""#]).arg(cgroups[3].procs_file()).arg(binary());
-        command.args([subcommand, "--master", &target.group.addresses()]).arg(dir.path().join(file));
+        command.args([subcommand, "--master", &target.group.master_list()]).arg(dir.path().join(file));
         assert!(command.status().unwrap().success(), "{subcommand}");
         println!("{subcommand}: {:.1?}", started.elapsed());
     };
@@ -256,14 +258,14 @@ fn count_scalars(redis: &mut Redis, command: &str) -> Result<usize, String> {
 }
 
 struct Target {
-    group: Group,
+    group: Fleet,
     leader: usize,
 }
 
 impl Target {
     fn start(cgroups: Option<&[Cgroup]>) -> Target {
-        let mut group = Group::start(3, &["--watch-history", "2s"]);
-        for (worker, cgroup) in group.servers.iter_mut().zip(cgroups.unwrap_or_default()) {
+        let mut group = Fleet::start(3, &["--watch-history", "2s"]);
+        for (worker, cgroup) in group.members.iter_mut().zip(cgroups.unwrap_or_default()) {
             worker.stop();
             worker.spec.cgroup_procs = Some(cgroup.procs_file());
             worker.restart();
@@ -274,11 +276,11 @@ impl Target {
     }
 
     fn leader(&self) -> &Node {
-        &self.group.servers[self.leader]
+        &self.group.members[self.leader]
     }
 
     fn follower(&self) -> &Node {
-        &self.group.servers[(self.leader + 1) % 3]
+        &self.group.members[(self.leader + 1) % 3]
     }
 
     fn connect(&self) -> Redis {
@@ -305,7 +307,7 @@ impl Target {
         let elapsed = started.elapsed();
         let disk = disk_usage(self.leader()) >> 20;
         let memory =
-            self.group.servers.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
+            self.group.members.iter().map(|worker| peak_rss_bytes(worker.pid()) >> 20).max().unwrap();
         println!(
             "{name}: {elapsed:.1?}; bystander {slowest:.1?}; {disk} MiB on disk; peak memory {memory} MiB"
         );

@@ -1,6 +1,6 @@
 //! A migration whose target is paused must not make any key expire early.
 
-use catstore_harness::group::worker_status;
+use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{TestEnv, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;

@@ -2,7 +2,7 @@
 //! since the key was copied.
 
 use catstore_client::api::slots::{HASH_SLOT_COUNT, slot};
-use catstore_harness::group::worker_status;
+use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{Rng, TestEnv, slot_counts, wait_until};
 

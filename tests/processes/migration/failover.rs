@@ -1,9 +1,8 @@
 //! The leaders of the source group, the target group and the masters are killed in turn during a slot
 //! migration. No acknowledged write is lost, the history is linearizable, and the migration completes.
 
-use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::workload::{Workload, WorkloadConfig, keys_with_prefix};
-use catstore_harness::{WAIT_TIMEOUT, fill, sleep_ms, wait_up_to};
+use catstore_harness::{Fleet, WAIT_TIMEOUT, fill, sleep_ms, wait_up_to};
 use std::time::Duration;
 
 /// How long a killed node stays down.
@@ -12,13 +11,13 @@ const DOWNTIME_MS: u64 = 700;
 /// Migrates 100 keys for each of `tags` hash tags while killing leaders. The migration must finish within
 /// `timeout`.
 fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Duration) {
-    let mut cluster = ShardedCluster::start(arguments);
-    fill(&cluster.servers[0], tags, 500);
+    let mut cluster = Fleet::start_rebalancing(arguments);
+    fill(&cluster.members[0], tags, 500);
     let config =
         WorkloadConfig { timeout: Duration::from_secs(4), max_delay_ms: 20, ..WorkloadConfig::default() };
     let workload = Workload::start(&cluster.ports(), config);
     workload.wait_for_progress(50);
-    cluster.add_group();
+    cluster.add_second_group();
     workload.set_ports(&cluster.ports());
     wait_up_to(timeout, "a migration is in progress", || (cluster.slot_counts()?.2 > 0).then_some(()));
     let mut turn = 0;
@@ -32,7 +31,7 @@ fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Durat
     });
     workload.wait_for_progress(50);
     workload.finish_and_check(&cluster.ports());
-    assert_eq!(keys_with_prefix("%7Btag", cluster.servers[0].port).len(), 100 * tags);
+    assert_eq!(keys_with_prefix("%7Btag", cluster.members[0].port).len(), 100 * tags);
     cluster.assert_running();
 }
 

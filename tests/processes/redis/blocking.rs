@@ -1,8 +1,7 @@
 //! Blocking commands through every kind of node, and across failovers.
 
-use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Cluster, Node, PATIENT, TestEnv, sleep_ms, slot_counts, wait_until};
+use catstore_harness::{Cluster, Fleet, Node, PATIENT, TestEnv, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,10 +38,10 @@ fn block(node: &Node, command: &str) -> Redis {
 
 #[test]
 fn push_through_any_node_serves_waiters_in_order() {
-    let group = Group::start(3, &[]);
+    let group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
-    let follower = &group.servers[(leader + 1) % 3];
-    let leader = &group.servers[leader];
+    let follower = &group.members[(leader + 1) % 3];
+    let leader = &group.members[leader];
     let mut producer = connect(follower);
 
     let gone = [group.gateway(), follower, leader].map(|node| block(node, "BLPOP queue 0"));
@@ -89,15 +88,15 @@ fn flush_unblocks_consumer_group_reads_but_not_pops() {
 
 #[test]
 fn failover_is_invisible_to_a_waiting_client() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
         let leader = group.wait_stable();
-        let follower = &group.servers[(leader + 1) % 3];
+        let follower = &group.members[(leader + 1) % 3];
         let mut waiters = [group.gateway(), follower].map(|node| block(node, "BLPOP queue 0"));
         let mut reader = block(follower, "XREAD BLOCK 0 STREAMS events $");
         let mut timed = block(group.gateway(), "BLPOP empty 2");
 
-        group.servers[leader].signal(signal);
+        group.members[leader].signal(signal);
         let mut producer = connect(follower);
         wait_until("there is a new leader", || {
             (producer.query("SET a 1").unwrap() == Value::ok()).then_some(())
@@ -107,15 +106,15 @@ fn failover_is_invisible_to_a_waiting_client() {
         waiters.iter_mut().for_each(|waiter| assert_eq!(waiter.read().unwrap(), bulks(&["queue", "job"])));
         assert!(matches!(reader.read().unwrap(), Value::Array(_)), "{signal:?}");
         assert_eq!(timed.read().unwrap(), Value::Nil, "{signal:?}");
-        group.servers[leader].kill_and_restart();
+        group.members[leader].kill_and_restart();
     }
 }
 
 #[test]
 fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
-    let mut group = Group::start(3, &[]);
-    let gateway = group.env.join_new_group(&group.servers[0], &PATIENT);
+    let mut group = Fleet::start(3, &[]);
+    let gateway = group.env.join_new_group(&group.members[0], &PATIENT);
     let port = gateway.port;
     let stop = AtomicBool::new(false);
     let padding = "x".repeat(2000);
@@ -152,7 +151,7 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
             group.wait_stable_under_load();
             sleep_ms(500);
             let leader = group.wait_stable_under_load();
-            group.servers[leader].kill_and_restart();
+            group.members[leader].kill_and_restart();
         }
         group.wait_stable_under_load();
         stop.store(true, Ordering::Relaxed);

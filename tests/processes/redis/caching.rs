@@ -1,9 +1,10 @@
 //! Client-side caching and keyspace notifications, through every node and across failures.
 
-use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_READER, TenantCluster};
-use catstore_harness::{Cluster, Node, Rng, SplitCluster, TestEnv, WAIT_TIMEOUT, slot_counts, wait_until};
+use catstore_harness::{
+    Cluster, Fleet, Node, Rng, SplitCluster, TestEnv, WAIT_TIMEOUT, slot_counts, wait_until,
+};
 use std::collections::HashMap;
 use std::time::Instant;
 
@@ -87,19 +88,19 @@ fn churn(writer: &Node, caches: &mut [Cache], mut is_done: impl FnMut(u64) -> bo
 
 #[test]
 fn no_cached_value_stays_stale_when_a_node_is_killed() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     for offset in 0..2 {
         let victim = (group.wait_stable() + offset) % 3;
-        let mut killed = group.servers.remove(victim);
-        let mut caches = [group.gateway(), &group.servers[0], &group.servers[1]].map(Cache::connect);
-        churn(&group.servers[0], &mut caches, |step| {
+        let mut killed = group.members.remove(victim);
+        let mut caches = [group.gateway(), &group.members[0], &group.members[1]].map(Cache::connect);
+        churn(&group.members[0], &mut caches, |step| {
             if step == 100 {
                 killed.kill();
             }
             step == 200
         });
         killed.restart();
-        group.servers.insert(victim, killed);
+        group.members.insert(victim, killed);
     }
 }
 
@@ -143,13 +144,13 @@ fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
 
 #[test]
 fn notifications_continue_after_a_failover() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let mut client = connect(group.gateway(), &["CONFIG SET notify-keyspace-events Ex"]);
     let leader = group.wait_stable();
-    let nodes = [group.gateway(), &group.servers[(leader + 1) % 3]];
+    let nodes = [group.gateway(), &group.members[(leader + 1) % 3]];
     let mut subscribers = nodes.map(|node| connect(node, &["PSUBSCRIBE __keyevent@*__:expired"]));
     assert_eq!(client.query("SET session x PX 1000").unwrap(), Value::ok());
-    group.servers[leader].kill();
+    group.members[leader].kill();
     subscribers.iter_mut().for_each(|subscriber| assert_eq!(next_payload(subscriber), bulk("session")));
 }
 

@@ -2,7 +2,7 @@
 //! indeterminate only if its reply says that the outcome is unknown or its connection broke.
 
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Fleet, Links, Rng, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Rng, sleep_ms, wait_until};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -231,7 +231,7 @@ fn is_linearizable(events: &[Event]) -> bool {
 
 #[test]
 fn history_is_linearizable_across_leader_failures() {
-    let mut fleet = Fleet::start(3, Links::Direct, &[]);
+    let mut fleet = Fleet::start(3, &[]);
     let start = Instant::now();
     let pairs: Mutex<BTreeMap<u64, Vec<Event>>> = Mutex::default();
     let record = |client: &mut Client, pair: u64, commands: Vec<Command>| {

@@ -1,11 +1,10 @@
 //! Transactions that are evaluated off the replica's thread, and whose effects span log entries.
 
-use catstore_harness::group::{Group, worker_status};
+use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::tenants::{BYSTANDER, PREFIX_WRITER, TenantCluster, WRITER};
 use catstore_harness::watcher::Watcher;
-use catstore_harness::{Cluster, Rng, sleep_ms, wait_until};
+use catstore_harness::{Cluster, Fleet, Rng, sleep_ms, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
@@ -71,9 +70,9 @@ fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
 #[test]
 fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
     let _turn = catstore_harness::heavy_test();
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let mut rng = Rng::from_env();
-    let ports: Vec<_> = group.servers.iter().map(|worker| worker.port).collect();
+    let ports: Vec<_> = group.members.iter().map(|worker| worker.port).collect();
     let watcher = Watcher::start(&ports, "prefix=a", 7);
     watcher.wait_until_synced();
     under_load(&ports, &["a"], |wait_for_a_round| {
@@ -83,12 +82,12 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
             // Aim for the moment between two parts.
             let is_proposing = |status: serde_json::Value| status["last_index"] != status["applied"];
             wait_until("an entry is proposed", || {
-                is_proposing(worker_status(&group.servers[leader])).then_some(())
+                is_proposing(worker_status(&group.members[leader])).then_some(())
             });
             sleep_ms(rng.below(10));
             let victims = if turn % 2 == 0 { leader..leader + 1 } else { 0..3 };
-            group.servers[victims.clone()].iter_mut().for_each(|worker| worker.kill());
-            group.servers[victims].iter_mut().for_each(|worker| worker.restart());
+            group.members[victims.clone()].iter_mut().for_each(|worker| worker.kill());
+            group.members[victims].iter_mut().for_each(|worker| worker.restart());
         }
         wait_for_a_round();
         group.run(&["backup", "backup.tar"]).assert_exit(0);
@@ -107,11 +106,11 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
 fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
     // These tags are in different halves of the slots, so one of them migrates.
     let _turn = catstore_harness::heavy_test();
-    let mut cluster = ShardedCluster::start(&[]);
+    let mut cluster = Fleet::start_rebalancing(&[]);
     let tags = ["{a}", "{b}"];
     under_load(&cluster.ports(), &tags, |wait_for_a_round| {
         wait_for_a_round();
-        cluster.add_group();
+        cluster.add_second_group();
         for turn in 0..2 {
             wait_until("a leader is killed", || cluster.restart_leader(turn, 300).then_some(()));
             wait_for_a_round();
@@ -127,9 +126,9 @@ fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
         wait_until("the collections are deleted", || eval(port, "EVAL", delete, tag));
     }
     wait_until("their rows are deleted", || {
-        cluster.servers.iter().all(|worker| worker_status(worker)["unreferenced_bytes"] == 0).then_some(())
+        cluster.members.iter().all(|worker| worker_status(worker)["unreferenced_bytes"] == 0).then_some(())
     });
-    cluster.env.run_at(&cluster.servers[0], &["verify"]).assert_exit(0);
+    cluster.env.run_at(&cluster.members[0], &["verify"]).assert_exit(0);
 }
 
 #[test]

@@ -1,9 +1,8 @@
 //! Pub/sub across nodes, in transactions, and with failing nodes and subscribers.
 
-use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster};
-use catstore_harness::{Cluster, Node, wait_until};
+use catstore_harness::{Cluster, Fleet, Node, wait_until};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
 
@@ -31,8 +30,8 @@ fn next_payload(subscriber: &mut Redis) -> Value {
 
 #[test]
 fn messages_reach_every_node_in_order_and_only_after_the_commit() {
-    let group = Group::start(3, &[]);
-    let nodes: Vec<&Node> = group.nodes().into_iter().map(|(_, node)| node).collect();
+    let group = Fleet::start(3, &[]);
+    let nodes: Vec<&Node> = group.named_nodes().into_iter().map(|(_, node)| node).collect();
     let mut subscribers: Vec<Redis> = nodes.iter().map(|node| subscribe(node, "SUBSCRIBE news")).collect();
     subscribers.push(subscribe(group.gateway(), "PSUBSCRIBE n*s"));
     for node in nodes {
@@ -98,12 +97,12 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
 
 #[test]
 fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP] {
         let leader = group.wait_stable();
-        let mut subscriber = subscribe(&group.servers[(leader + 1) % 3], "SUBSCRIBE news");
+        let mut subscriber = subscribe(&group.members[(leader + 1) % 3], "SUBSCRIBE news");
         let mut publisher = connect(group.gateway());
-        group.servers[leader].signal(signal);
+        group.members[leader].signal(signal);
         let mut timeouts = 0;
         for number in 0..200 {
             let started = Instant::now();
@@ -113,8 +112,8 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
             assert_eq!(next_payload(&mut subscriber), bulk(&number.to_string()));
         }
 
-        group.servers[leader].kill_and_restart();
-        let mut returned = subscribe(&group.servers[leader], "SUBSCRIBE other");
+        group.members[leader].kill_and_restart();
+        let mut returned = subscribe(&group.members[leader], "SUBSCRIBE other");
         publisher.query("PUBLISH other first").unwrap();
         assert_eq!(next_payload(&mut returned), bulk("first"));
         wait_until("the node is counted again", || {

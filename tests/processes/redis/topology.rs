@@ -1,9 +1,8 @@
 //! What clients learn about the topology. The handshakes were recorded from StackExchange.Redis 2.13 and 3.1, Jedis 5.2 and
 //! Lettuce 6.5, with their default options.
 
-use catstore_harness::group::Group;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Node, wait_until};
+use catstore_harness::{Fleet, Node, wait_until};
 
 /// It is followed by an `ECHO` of the client's ID.
 const DOTNET: &str = "CLIENT SETNAME host;CLIENT SETINFO lib-name SE.Redis;CLIENT ID;CONFIG GET slave-read-only;\
@@ -20,9 +19,9 @@ fn greet(node: &Node, handshake: &str) -> (Redis, Vec<Value>) {
 
 #[test]
 fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
-    let group = Group::start(3, &[]);
+    let group = Fleet::start(3, &[]);
     group.wait_stable();
-    for (index, node) in group.servers.iter().enumerate() {
+    for (index, node) in group.members.iter().enumerate() {
         // This client writes only to a master, and to all that `CLUSTER NODES` lists in turn.
         let (_, replies) = greet(node, &format!("{DOTNET};ECHO {index:016}"));
         let [.., databases, sentinel, replication, server, nodes, _] = &replies[..] else { unreachable!() };
@@ -49,24 +48,24 @@ fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
 
 #[test]
 fn wait_counts_the_followers_that_have_the_write() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
     let follower = (leader + 1) % 3;
     let absent = (leader + 2) % 3;
     let run = |node: &Node, commands: &str| Value::Array(greet(node, commands).1).text();
-    for node in &group.servers {
+    for node in &group.members {
         assert_eq!(run(node, "SET a 1;WAIT 2 0;WAITAOF 1 2 0;WAIT 9 0"), "OK 2 1 2 2");
     }
 
-    group.servers[absent].kill();
+    group.members[absent].kill();
     for index in [leader, follower] {
-        let node = &group.servers[index];
+        let node = &group.members[index];
         assert_eq!(run(node, "SET a 2;WAIT 1 0;WAIT 2 50"), "OK 1 1");
         assert_eq!(run(node, "MULTI;WAIT 2 0;EXEC"), "OK QUEUED 1");
     }
-    let (mut waiting, _) = greet(&group.servers[follower], "SET a 3");
+    let (mut waiting, _) = greet(&group.members[follower], "SET a 3");
     waiting.send(&encode_command(&["WAIT", "2", "0"])).unwrap();
-    group.servers[absent].restart();
+    group.members[absent].restart();
     assert_eq!(waiting.read().unwrap(), Value::Integer(2));
 }
 
@@ -85,9 +84,9 @@ fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
 }
 
 /// Replaces the closed connections of a client, all at once. Returns the server that it writes to.
-fn reconnect(group: &Group, id: usize, connections: &mut [Option<(Redis, bool)>; 3]) -> Option<usize> {
+fn reconnect(group: &Fleet, id: usize, connections: &mut [Option<(Redis, bool)>; 3]) -> Option<usize> {
     std::thread::scope(|scope| {
-        for (connection, port) in connections.iter_mut().zip(group.servers.iter().map(|server| server.port)) {
+        for (connection, port) in connections.iter_mut().zip(group.members.iter().map(|server| server.port)) {
             if connection.as_mut().is_none_or(|(redis, _)| redis.query("ECHO heartbeat").is_err()) {
                 scope.spawn(move || *connection = connect_dotnet(port, id));
             }
@@ -100,9 +99,9 @@ fn reconnect(group: &Group, id: usize, connections: &mut [Option<(Redis, bool)>;
 
 #[test]
 fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let mut clients: [[Option<(Redis, bool)>; 3]; 10] = Default::default();
-    let mut masters = |group: &Group, running: usize| -> Vec<usize> {
+    let mut masters = |group: &Fleet, running: usize| -> Vec<usize> {
         let settle = |(id, connections): (usize, &mut [_; 3])| {
             wait_until("the client has a master, and its spares", || {
                 let master = reconnect(group, id, connections)?;
@@ -115,26 +114,26 @@ fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return(
     for _ in 0..3 {
         group.wait_stable();
         let before = masters(&group, 3);
-        group.servers[before[0]].kill();
+        group.members[before[0]].kill();
         let after = masters(&group, 2);
         assert!(before.iter().zip(&after).all(|(old, new)| old == new || *old == before[0]));
-        group.servers[before[0]].restart();
+        group.members[before[0]].restart();
         assert_eq!(masters(&group, 3), after);
     }
 }
 
 #[test]
 fn an_abandoned_connection_does_not_keep_a_client_from_writing() {
-    let group = Group::start(3, &[]);
+    let group = Fleet::start(3, &[]);
     group.wait_stable();
-    let (mut abandoned, _) = connect_dotnet(group.servers[0].port, 1).unwrap();
+    let (mut abandoned, _) = connect_dotnet(group.members[0].port, 1).unwrap();
     wait_until("the connection has been busy for 6 s", || {
         let line = abandoned.query("CLIENT INFO").unwrap().text();
         (0..6).all(|seconds| !line.contains(&format!(" age={seconds} "))).then_some(())
     });
     // A load balancer takes the client to another server.
     wait_until("the client sees a master", || {
-        connect_dotnet(group.servers[1].port, 1).filter(|(_, is_master)| *is_master)
+        connect_dotnet(group.members[1].port, 1).filter(|(_, is_master)| *is_master)
     });
     wait_until("the first connection is closed", || abandoned.query("PING").err());
 }

@@ -1,11 +1,11 @@
 //! The disk space of expired and deleted data is reclaimed without further writes and without any scan.
 
 use catstore_harness::collections::create_samples;
-use catstore_harness::group::worker_status;
+use catstore_harness::fleet::worker_status;
 use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
-use catstore_harness::{Cluster, Group, Node, Rng, TestEnv, free_port, list_files, wait_until};
+use catstore_harness::{Cluster, Fleet, Node, Rng, TestEnv, free_port, list_files, wait_until};
 
 const MIB: u64 = 1 << 20;
 /// The log is reclaimed only after watchers have had time to read it.
@@ -38,9 +38,9 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 
 #[test]
 fn followers_reclaim_deleted_values_of_all_sizes() {
-    let mut group = Group::start(3, &SHORT_HISTORY);
+    let mut group = Fleet::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
-    let node = &group.servers[leader];
+    let node = &group.members[leader];
     let chunked = Rng::new(2).bytes(12 << 20);
     node.put("kept", &chunked[..1000]);
     node.put("chunked", &chunked);
@@ -53,13 +53,13 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
         node.request("DELETE", &kv(key), &[], None).assert_status(204);
     }
     group.wait_stable();
-    group.servers[(leader + 1) % 3].kill_and_restart();
+    group.members[(leader + 1) % 3].kill_and_restart();
 
     // Check only the followers: the leader retains the snapshots that it sent to them for a minute, and cannot
     // delete its files until then.
     let wait_for_followers = |directory: &str, limit: u64| {
         wait_until(&format!("{directory}/ has shrunk on both followers"), || {
-            (group.servers.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
+            (group.members.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
         });
     };
     wait_for_followers("state", 5 * MIB);

@@ -6,10 +6,10 @@ use catstore::internals::store::identity::NodeKind;
 use catstore::internals::store::keys;
 use catstore::internals::store::state::{Generations, WriteBatch};
 use catstore_harness::collections::create_samples;
-use catstore_harness::group::{Group, worker_status};
+use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{
-    Cluster, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until,
+    Cluster, Fleet, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until,
 };
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -17,14 +17,14 @@ use std::os::unix::fs::FileExt;
 const CHUNK_SIZE: usize = 1 << 20;
 
 /// Starts a three-member group with 50 small values and a large one. Returns the group and the large value.
-fn start_group() -> (Group, Vec<u8>) {
-    let group = Group::start(3, &[]);
+fn start_group() -> (Fleet, Vec<u8>) {
+    let group = Fleet::start(3, &[]);
     let mut rng = Rng::from_env();
     for number in 0..50 {
-        group.servers[0].put(format!("small/{number}"), rng.bytes(if number == 7 { 2000 } else { 200 }));
+        group.members[0].put(format!("small/{number}"), rng.bytes(if number == 7 { 2000 } else { 200 }));
     }
     let large = rng.bytes(3 * CHUNK_SIZE + 17);
-    group.servers[0].put("large", &large);
+    group.members[0].put("large", &large);
     group.wait_stable();
     (group, large)
 }
@@ -34,14 +34,14 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     let (mut group, large) = start_group();
     let leader = group.wait_stable();
     let follower = (leader + 1) % 3;
-    let small = group.servers[0].value("small/7").unwrap();
+    let small = group.members[0].value("small/7").unwrap();
     for (index, bytes) in
         [(leader, &large[..CHUNK_SIZE]), (follower, &large[CHUNK_SIZE..2 * CHUNK_SIZE]), (follower, &small)]
     {
-        assert!(corrupt_bytes(&group.servers[index].worker_dir(), bytes) > 0);
+        assert!(corrupt_bytes(&group.members[index].worker_dir(), bytes) > 0);
     }
     // Reads return correct data even before `verify` runs.
-    group.servers.iter().for_each(|node| node.assert_value("small/7", &small));
+    group.members.iter().for_each(|node| node.assert_value("small/7", &small));
     let output = group.run(&["verify"]).assert_exit(0).text();
     assert!(
         output.lines().count() == 3
@@ -51,37 +51,37 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     let second_run = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(second_run.matches(": 51 keys, ").count(), 3, "{second_run}");
     assert_eq!(second_run.matches(": intact").count(), 3, "{second_run}");
-    group.servers.iter().for_each(|node| node.assert_value("large", &large));
+    group.members.iter().for_each(|node| node.assert_value("large", &large));
     // If every replica is corrupt, `verify` reports the key, and its value is never served.
     group
-        .servers
+        .members
         .iter()
         .for_each(|node| assert!(corrupt_bytes(&node.worker_dir(), &large[..CHUNK_SIZE]) > 0));
     let output = group.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("1 key is corrupt and could not be repaired: large;"), "{output}");
-    for node in &group.servers {
+    for node in &group.members {
         let reply = node.get("/kv/large").assert_problem(503, "value_unrecoverable");
         assert!(reply.text().contains("the value of large"), "{}", reply.text());
         node.assert_value("small/7", &small);
     }
     assert!(group.run(&["get", "large"]).assert_exit(5).stdout.is_empty());
     // The data directory of a stopped worker can be verified offline.
-    group.servers[follower].stop();
-    let dir = group.servers[follower].worker_dir().display().to_string();
+    group.members[follower].stop();
+    let dir = group.members[follower].worker_dir().display().to_string();
     let output = group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr;
     assert!(output.contains("large"), "{output}");
-    group.servers[follower].restart();
+    group.members[follower].restart();
     // Overwriting the key fixes it.
-    group.servers[0].put("large", &large);
+    group.members[0].put("large", &large);
     group.wait_stable();
     group.run(&["verify"]).assert_exit(0);
 }
 
 #[test]
 fn elements_of_collections_are_verified_and_repaired() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
-    let mut redis = Redis::connect(group.servers[leader].port).unwrap();
+    let mut redis = Redis::connect(group.members[leader].port).unwrap();
     let keys = create_samples(&mut redis).len();
     // Only these types have elements in the value log.
     let elements = [1, 2, 3].map(|seed| Rng::new(seed).bytes(2000));
@@ -91,17 +91,17 @@ fn elements_of_collections_are_verified_and_repaired() {
     let follower = (group.wait_stable() + 1) % 3;
     elements
         .iter()
-        .for_each(|element| assert!(corrupt_bytes(&group.servers[follower].worker_dir(), element) > 0));
+        .for_each(|element| assert!(corrupt_bytes(&group.members[follower].worker_dir(), element) > 0));
     let output = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(output.matches(&format!(": {keys} keys, ")).count(), 3, "{output}");
     assert!(output.contains("3 corrupt values repaired"), "{output}");
 
-    group.servers.iter().for_each(|node| assert!(corrupt_bytes(&node.worker_dir(), &elements[1]) > 0));
+    group.members.iter().for_each(|node| assert!(corrupt_bytes(&node.worker_dir(), &elements[1]) > 0));
     let output = group.run(&["verify"]).assert_exit(5).stderr;
     assert!(output.contains("1 key is corrupt and could not be repaired: large-list;"), "{output}");
     assert!(matches!(redis.query("LINDEX large-list -1").unwrap(), Value::Error(_)));
-    group.servers[follower].stop();
-    let dir = group.servers[follower].worker_dir().display().to_string();
+    group.members[follower].stop();
+    let dir = group.members[follower].worker_dir().display().to_string();
     assert!(group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr.contains("large-list"));
 }
 
@@ -137,19 +137,19 @@ fn corrupt_table(node: &mut Node) {
 #[test]
 fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     let (mut group, large) = start_group();
-    corrupt_table(&mut group.servers[1]);
+    corrupt_table(&mut group.members[1]);
     group.wait_stable();
     let output = group.run(&["verify", "1"]).assert_exit(5).stderr;
     assert!(output.contains("worker 1 stopped because its store is corrupt"), "{output}");
-    let mut corrupt_worker = group.servers.remove(1);
+    let mut corrupt_worker = group.members.remove(1);
     assert_eq!(corrupt_worker.wait(WAIT_TIMEOUT), 5, "{}", corrupt_worker.log());
-    let peers = group.servers[0].spec.peers();
+    let peers = group.members[0].spec.peers();
     let spec = group.env.node_spec("server", free_port(), &["--peers", &peers, "--replace", "1"]);
-    group.servers.push(spec.spawn());
+    group.members.push(spec.spawn());
     group.wait_stable();
     let output = group.run(&["verify"]).assert_exit(0).text();
     assert_eq!(output.matches(": intact").count(), 3, "{output}");
-    group.servers.iter().for_each(|node| node.assert_value("large", &large));
+    group.members.iter().for_each(|node| node.assert_value("large", &large));
 }
 
 /// Adds a sorted set of 200 members, one of which is named `lost`.
@@ -183,21 +183,21 @@ fn change_row(node: &mut Node, choose: impl Fn(Vec<Vec<u8>>) -> (Vec<u8>, Option
 
 #[test]
 fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
-    let mut group = Group::start(3, &[]);
-    add_ranking(&group.servers[0]);
+    let mut group = Fleet::start(3, &[]);
+    add_ranking(&group.members[0]);
     group.wait_stable();
-    lose_row(&mut group.servers[0]);
+    lose_row(&mut group.members[0]);
     wait_until("the damaged worker is the leader", || {
         let leader = group.wait_stable();
         if leader != 0 {
-            group.servers[leader].stop();
-            group.servers[leader].restart();
+            group.members[leader].stop();
+            group.members[leader].restart();
         }
         (leader == 0).then_some(())
     });
 
-    let [first, second, third] = [0, 1, 2].map(|index| group.servers[index].address());
-    group.servers[2].stop();
+    let [first, second, third] = [0, 1, 2].map(|index| group.members[index].address());
+    group.members[2].stop();
     let output = group.run(&["verify", "1"]).assert_exit(5);
     assert!(
         output.text().contains(&format!("intact; differs from {first}; not compared with {third}")),
@@ -205,33 +205,33 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     );
     let output = group.run(&["verify", "0"]).assert_exit(5);
     assert!(output.text().contains(&format!("1 key unrecoverable; differs from {second}")), "{output:?}");
-    group.servers[1].put("one against one", "still available");
+    group.members[1].put("one against one", "still available");
 
-    group.servers[2].restart();
+    group.members[2].restart();
     group.wait_stable();
     let output = group.run(&["verify"]).assert_exit(5);
     assert!(output.stderr.contains("worker 0 stopped because its store is corrupt"), "{output:?}");
     assert_eq!(output.text().matches(": intact; matches ").count(), 2, "{output:?}");
-    assert_eq!(group.servers[0].wait(WAIT_TIMEOUT), 5);
-    group.servers[1].put("two against one", "still available");
-    let mut redis = Redis::connect(group.servers[1].port).unwrap();
+    assert_eq!(group.members[0].wait(WAIT_TIMEOUT), 5);
+    group.members[1].put("two against one", "still available");
+    let mut redis = Redis::connect(group.members[1].port).unwrap();
     assert!(
         matches!(redis.query("ZRANGE ranking 0 -1").unwrap(), Value::Array(members) if members.len() == 200)
     );
-    group.servers[0].spec.expect_failure().assert_exit(5);
+    group.members[0].spec.expect_failure().assert_exit(5);
 }
 
 /// A replica that is copied from a damaged one has the same damage.
 #[test]
 fn intact_replica_is_not_outvoted_by_damaged_ones() {
-    let mut group = Group::start(3, &[]);
-    add_ranking(&group.servers[0]);
+    let mut group = Fleet::start(3, &[]);
+    add_ranking(&group.members[0]);
     group.wait_stable();
     for index in [0, 1] {
-        lose_row(&mut group.servers[index]);
+        lose_row(&mut group.members[index]);
         group.wait_stable();
     }
-    let [first, second] = [0, 1].map(|index| group.servers[index].address());
+    let [first, second] = [0, 1].map(|index| group.members[index].address());
     for arguments in [&["verify", "2"][..], &["verify"]] {
         let output = group.run(arguments).assert_exit(5);
         assert!(output.text().contains(&format!("intact; differs from {first}, {second}")), "{output:?}");

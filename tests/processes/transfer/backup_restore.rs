@@ -6,7 +6,7 @@ use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::keys_with_prefix;
 use catstore_harness::{
-    ChildGuard, Cluster, Group, Node, Rng, Session, TestEnv, binary, fill, run_command, slot_counts,
+    ChildGuard, Cluster, Fleet, Node, Rng, Session, TestEnv, binary, fill, run_command, slot_counts,
     wait_until,
 };
 use serde_json::json;
@@ -102,7 +102,7 @@ fn compressed_backup_survives_a_leader_failure() {
 
 fn check_backups_survive_a_leader_failure(targets: &[&str]) {
     let _turn = catstore_harness::heavy_test();
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let large_value = Rng::from_env().bytes(60 << 20);
     let input_file = group.env.path("film");
     std::fs::write(&input_file, &large_value).unwrap();
@@ -112,7 +112,7 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
     let streamed = group.env.path("streamed.tar");
     let backups = targets.iter().map(|target| {
         let mut command = group.env.command(binary());
-        command.arg("backup").arg(target).env("CATSTORE_MASTER", group.addresses());
+        command.arg("backup").arg(target).env("CATSTORE_MASTER", group.master_list());
         ChildGuard(command.stdout(std::fs::File::create(&streamed).unwrap()).spawn().unwrap())
     });
     let mut backups: Vec<ChildGuard> = backups.collect();
@@ -123,7 +123,7 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
             sizes.any(|size| size > 5 << 20).then_some(())
         });
     }
-    group.servers[leader].kill();
+    group.members[leader].kill();
     for (ChildGuard(backup), target) in backups.iter_mut().zip(targets) {
         let archive = if *target == "-" { streamed.clone() } else { group.env.path("cwd").join(target) };
         assert!(wait_until("the backup has ended", || backup.try_wait().unwrap()).success(), "{archive:?}");
@@ -295,22 +295,22 @@ fn key_that_cannot_be_restored_is_left_as_it_was() {
 
 #[test]
 fn restore_survives_the_failure_of_the_node_that_it_was_given() {
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
-    let mut redis = Redis::connect(group.servers[(leader + 1) % 3].port).unwrap();
+    let mut redis = Redis::connect(group.members[(leader + 1) % 3].port).unwrap();
     let push =
         |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
     (0..20_000).step_by(1000).for_each(|start| drop(redis.query(&push(start))));
     let archive = group.env.path("all.tar").display().to_string();
     group.run(&["backup", &archive]).assert_exit(0);
     let mut restore = group.env.command(binary());
-    restore.args(["restore", &archive, "--into", "copy/", "--master", &group.servers[leader].address()]);
+    restore.args(["restore", &archive, "--into", "copy/", "--master", &group.members[leader].address()]);
     std::thread::scope(|scope| {
         let restore = scope.spawn(|| run_command(restore, b""));
         wait_until("the restore has begun", || {
             (redis.query("DBSIZE").ok()? == Value::Integer(2)).then_some(())
         });
-        group.servers[leader].kill();
+        group.members[leader].kill();
         restore.join().unwrap().assert_exit(0);
     });
     let replies = redis.pipeline(&["LRANGE queue 0 -1", "LRANGE copy/queue 0 -1", "DBSIZE"]);

@@ -15,7 +15,7 @@ use catstore_harness::collections::{Likeness, assert_alike, assert_same_keys, cr
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tmpfs::{Tmpfs, free_bytes};
 use catstore_harness::{
-    ChildGuard, Cluster, CmdOutput, Group, Rng, StopOnDrop, TestEnv, binary, copy_dir, counter, free_port,
+    ChildGuard, Cluster, CmdOutput, Fleet, Rng, StopOnDrop, TestEnv, binary, copy_dir, counter, free_port,
     list_files, run_command, sleep_ms, slot_counts, wait_until,
 };
 use proxy::Proxy;
@@ -226,7 +226,7 @@ fn record(
 fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
     let _turn = catstore_harness::heavy_test();
     let patient = ["--command-timeout", "60s", "--watch-history", "1s"];
-    let Group { mut servers, env, .. } = Group::start(3, &patient);
+    let Fleet { members: mut servers, env, .. } = Fleet::start(3, &patient);
     let masters = servers.iter().map(|server| server.address()).collect::<Vec<_>>().join(",");
     let gateway = env.join_new_group(&servers[0], &patient);
     let repository = Repository::any(&env);
@@ -252,7 +252,7 @@ fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
         let files = scope.spawn(move || record(stop, pause, 1500, put));
         let mut kill_leader = || {
             sleep_ms(1000);
-            let leads = |server: &catstore_harness::Node| catstore_harness::group::role(server) == "leader";
+            let leads = |server: &catstore_harness::Node| catstore_harness::fleet::role(server) == "leader";
             let leader = wait_until("there is a leader", || servers.iter().position(leads));
             servers[leader].kill_and_restart();
         };

@@ -9,7 +9,7 @@ use catstore_harness::redis_client::{
     Redis, Value, current_redis, encode_command, servers_to_test, start_redis_server,
 };
 use catstore_harness::{
-    ChildGuard, Cluster, CmdOutput, Group, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
+    ChildGuard, Cluster, CmdOutput, Fleet, Rng, StopOnDrop, TestEnv, binary, wait_until, wait_up_to,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
@@ -94,7 +94,7 @@ fn assert_same_databases(source: &mut Redis, target: &mut Redis, filler: u64) {
 fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
     let filler = std::env::var("CATSTORE_TEST_KEYS").map_or(20_000, |keys| keys.parse().unwrap());
     for program in servers_to_test() {
-        let mut group = Group::start(3, &[]);
+        let mut group = Fleet::start(3, &[]);
         let (_server, port) = start_source(&group.env, &program);
         let mut source = Redis::connect(port).unwrap();
         source.call(&[
@@ -114,7 +114,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
         let count = std::thread::scope(|scope| {
             let _stop = StopOnDrop(&stop);
             let writer = scope.spawn(|| write_randomly(port, &stop));
-            let follow = |group: &Group| self::follow(&group.env, &url, &group.addresses(), &[]);
+            let follow = |group: &Fleet| self::follow(&group.env, &url, &group.master_list(), &[]);
             let mut target = Redis::connect(group.gateway().port).unwrap();
             let mut import = follow(&group);
             wait_up_to(PATIENCE, "the copy has begun", || {
@@ -126,7 +126,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
             target.query("SET intruder 1").unwrap().assert_error("READONLY");
 
             let leader = group.wait_stable_under_load();
-            group.servers[leader].kill_and_restart();
+            group.members[leader].kill_and_restart();
             let partial = info(&mut source, "sync_partial_ok");
             drop(import);
             import = follow(&group);
@@ -141,7 +141,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
             source.pipeline(&["DEL overflow", "ACL SETUSER importer on"]);
             import.wait_for(&["copying it again"]);
             let leader = group.wait_stable_under_load();
-            group.servers[leader].kill_and_restart();
+            group.members[leader].kill_and_restart();
             import.wait_for(&["copying it again", "copied", "in step"]);
 
             let output = once_in_step(|| group.run(&["import", &url, "--cut-over"]));

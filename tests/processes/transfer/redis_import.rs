@@ -3,7 +3,7 @@
 
 use catstore_harness::collections::{Likeness, assert_alike, assert_same_keys, create_samples};
 use catstore_harness::redis_client::{Redis, Value, encode_command, servers_to_test, start_redis_server};
-use catstore_harness::{ChildGuard, Cluster, Group, TestEnv, binary, run_command, slot_counts, wait_until};
+use catstore_harness::{ChildGuard, Cluster, Fleet, TestEnv, binary, run_command, slot_counts, wait_until};
 use std::io::{self, BufReader, Read as _};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -110,7 +110,7 @@ fn large_list_survives_a_leader_failure() {
     if !catstore_harness::has_program("redis-server") {
         return;
     }
-    let mut group = Group::start(3, &[]);
+    let mut group = Fleet::start(3, &[]);
     let (_server, address, mut source) = start_redis(&group.env);
     let push =
         |start: usize| (start..start + 1000).fold("RPUSH queue".to_owned(), |text, n| format!("{text} {n}"));
@@ -118,13 +118,13 @@ fn large_list_survives_a_leader_failure() {
     let leader = group.wait_stable();
     let mut target = Redis::connect(group.gateway().port).unwrap();
     let mut import = group.env.command(binary());
-    import.args(["import", &url(&address), "--master", &group.addresses()]);
+    import.args(["import", &url(&address), "--master", &group.master_list()]);
     std::thread::scope(|scope| {
         let import = scope.spawn(|| run_command(import, b""));
         wait_until("the import has begun", || {
             (target.query("DBSIZE").ok()? == Value::Integer(1)).then_some(())
         });
-        group.servers[leader].kill();
+        group.members[leader].kill();
         import.join().unwrap().assert_exit(0);
     });
     wait_until("the group has a leader", || {

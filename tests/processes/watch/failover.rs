@@ -1,13 +1,12 @@
 //! Watchers receive every change once and in order, and end up with the store's contents, while nodes are
 //! killed and slots migrate. See `catstore_harness::watch_workload` for the checks.
 
-use catstore_harness::sharded_cluster::ShardedCluster;
 use catstore_harness::watch_workload::WatchWorkload;
-use catstore_harness::{Fleet, Links, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until};
+use catstore_harness::{Fleet, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until};
 
 #[test]
 fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
-    let mut fleet = Fleet::start(3, Links::Direct, &[]);
+    let mut fleet = Fleet::start(3, &[]);
     let ports = fleet.ports();
     let mut workload = WatchWorkload::start(&ports);
     workload.wait_for_progress(30);
@@ -67,11 +66,11 @@ fn wait_for_slots(workload: &mut WatchWorkload, ports: &[u16], expected: &[(u64,
 
 #[test]
 fn watchers_survive_leader_crashes_during_a_migration() {
-    let mut cluster = ShardedCluster::start(&["--move-rate", "150000"]);
-    fill(&cluster.servers[0], 10, 500);
+    let mut cluster = Fleet::start_rebalancing(&["--move-rate", "150000"]);
+    fill(&cluster.members[0], 10, 500);
     let mut workload = WatchWorkload::start(&cluster.ports());
     workload.wait_for_progress(30);
-    cluster.add_group();
+    cluster.add_second_group();
     let ports = cluster.ports();
     wait_until("a migration has started", || {
         cluster.slot_counts().filter(|counts| counts.1 + counts.2 as u64 > 0)

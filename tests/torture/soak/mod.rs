@@ -18,7 +18,7 @@ use crate::measure::{cpu_seconds, describe_latencies, setting};
 use catstore_harness::fleet::try_get;
 use catstore_harness::watch_workload::list_versions;
 use catstore_harness::watcher::Watcher;
-use catstore_harness::{Fleet, Links, Node, Rng, StopOnDrop, sleep_ms, wait_until};
+use catstore_harness::{Fleet, Node, Rng, StopOnDrop, sleep_ms, wait_until};
 use client::{Client, Load, Timing};
 use parking_lot::Mutex;
 use resources::{Monitor, Series};
@@ -48,7 +48,7 @@ fn nothing_is_lost_and_resources_level_off() {
         std::env::var_os("SOAK_CSV").unwrap_or(concat!(env!("CARGO_TARGET_TMPDIR"), "/soak.csv").into());
     let csv = PathBuf::from(csv);
     // A cache of the default size would not fill up before the test ends.
-    let mut fleet = Fleet::start(3, Links::Direct, &["--cache", "8MiB"]);
+    let mut fleet = Fleet::start(3, &["--cache", "8MiB"]);
     let load = Load { ports: fleet.ports(), ..Load::default() };
     let series = fleet.members.iter().enumerate().map(|(index, node)| {
         Series::new(format!("server {index}"), node.port, &node.data, index == SURVIVOR)

@@ -2,7 +2,7 @@
 
 use super::{CREDENTIALS, Repository, format, now};
 use catstore_harness::background::PATIENCE;
-use catstore_harness::{Cluster, Group, list_files, run_command, sleep_ms, wait_until, wait_up_to};
+use catstore_harness::{Cluster, Fleet, list_files, run_command, sleep_ms, wait_until, wait_up_to};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,7 +10,7 @@ use std::path::Path;
 
 #[test]
 fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
-    let Group { servers, env, .. } = Group::start(3, &[]);
+    let Fleet { members: servers, env, .. } = Fleet::start(3, &[]);
     let repository = Repository::directory(&env);
     let mut archiver = repository.follow(&servers[0].address(), &[]);
     archiver.wait_for(&["a chain starts"]);
