@@ -63,6 +63,7 @@ fn history_is_linearizable_under_random_faults() {
             moves.join().expect("the databases move")
         });
         *injector.counts.entry("databases moved".into()).or_default() += count;
+        mover.check_routes(&fleet, &mut rng);
         let count = slow::overlapping(&fleet, &mut rng, SLOW_PHASE);
         *injector.counts.entry("overlapping slow faults".into()).or_default() += count;
         recover(&mut injector, &mut fleet, &clients);

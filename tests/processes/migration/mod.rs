@@ -1,5 +1,6 @@
 //! Moving slots between groups.
 
+mod chains;
 mod delayed;
 mod expiry;
 mod failover;
