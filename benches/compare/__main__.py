@@ -8,10 +8,12 @@ import sys
 import time
 from pathlib import Path
 
+from tests.harness import ROOT
+
 from . import sections
 from .runner import QUICK, Runner, Settings, log
 from .servers import CATSTORE
-from .system import ROOT, Failure, Unsupported
+from .system import Failure, Unsupported
 
 SECTIONS = {section.__name__: section for section in sections.COMPARISON + sections.SCALE}
 STOP_SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP

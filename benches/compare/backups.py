@@ -3,7 +3,8 @@
 import re
 import time
 
-from . import resp
+from tests.harness import call
+
 from .servers import CATSTORE, Catstore, Kvrocks, Redis8
 from .system import run
 
@@ -51,7 +52,7 @@ class RestoredByCopy:
         super().start()
 
     def back_up(self, path):
-        resp.call(self.port, "BGSAVE")
+        call(self.port, "BGSAVE")
         # The backup has a temporary name until it is complete.
         self.wait_until("the backup is complete", (self.directory / self.saved).exists, TIMEOUT_SECONDS)
         (self.directory / self.saved).rename(path)

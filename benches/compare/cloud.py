@@ -17,9 +17,11 @@ from array import array
 from dataclasses import dataclass
 from pathlib import Path
 
-from . import resp
+from tests.harness import ROOT, call, encode, free_port
+
+from . import driver
 from .servers import Catstore, Dataset, Etcd, Redis8
-from .system import ROOT, Failure, Process, free_port, run
+from .system import Failure, Process, run
 from .workloads import Run, Workload, grpc_request
 
 SYNC_US, ROUND_TRIP_US = 1500, 1000
@@ -58,7 +60,6 @@ class InCloud:
         far = free_port()
         proxy = Process([_proxy_program(), far, port, ROUND_TRIP_US // 2], self.directory / f"delay-{far}.log")
         self.helpers.append(proxy)
-        proxy.start()
         return far
 
     def leader(self):
@@ -91,12 +92,12 @@ class CloudRedis(InCloud, Redis8):
 
     def start(self):
         super().start()
-        resp.call(self.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
+        call(self.port, "CONFIG", "SET", "repl-diskless-sync-delay", 0)
         for port in free_port(), free_port():
             (self.directory / str(port)).mkdir()
             primary = "--replicaof", "127.0.0.1", self.peer_port(self.port)
             self.spawn([*self.command(port, self.directory / str(port)), *primary])
-        self.wait_until("the replicas are online", lambda: resp.call(self.port, "INFO").count(b"state=online") == 2)
+        self.wait_until("the replicas are online", lambda: call(self.port, "INFO").count(b"state=online") == 2)
 
     def leader(self):
         return self.processes[0]
@@ -106,7 +107,7 @@ class RedisConnection:
     """Sends `SET`, and optionally `WAITAOF`."""
 
     def __init__(self, waits):
-        self.suffix = resp.encode("WAITAOF", 1, 1, 0) if waits else b""
+        self.suffix = encode("WAITAOF", 1, 1, 0) if waits else b""
         self.lines_per_reply, self.lines = 4 if waits else 1, 0
 
     def greeting(self):
@@ -175,13 +176,13 @@ class Nudger:
 
     def __init__(self, stack, port):
         self.waiter, self.control = _connect(stack, port), _connect(stack, port)
-        self.waiter.sendall(resp.encode("CLIENT", "ID"))
-        self.unblock = resp.encode("CLIENT", "UNBLOCK", int(self.waiter.recv(64)[1:]))
+        self.waiter.sendall(encode("CLIENT", "ID"))
+        self.unblock = encode("CLIENT", "UNBLOCK", int(self.waiter.recv(64)[1:]))
 
     def nudge(self):
         self.control.sendall(self.unblock)
         # There is no third replica, so this blocks.
-        self.waiter.sendall(resp.encode("WAIT", 3, 0))
+        self.waiter.sendall(encode("WAIT", 3, 0))
         for connection in self.waiter, self.control:
             with contextlib.suppress(BlockingIOError):
                 connection.recv(4096, socket.MSG_DONTWAIT)
@@ -285,6 +286,6 @@ class Writes(Workload):
                     idle.append(descriptor)
             if self.rate and last_progress > due + MAX_BACKLOG_SECONDS:
                 unsent = 0
-            if clock() > last_progress + resp.TIMEOUT_SECONDS:
-                raise Failure(f"no reply in {resp.TIMEOUT_SECONDS} s")
+            if clock() > last_progress + driver.TIMEOUT_SECONDS:
+                raise Failure(f"no reply in {driver.TIMEOUT_SECONDS} s")
         return starts, latencies

@@ -9,10 +9,12 @@ import re
 import sys
 from pathlib import Path
 
+from tests.harness import ROOT
+
 from . import cloud, plots
 from .results import Results, number
 from .runner import Settings, log
-from .system import GIB, MIB, ROOT
+from .system import GIB, MIB
 
 TEMPLATES = Path(__file__).parent
 # The headings in page.md, and the sections that they report.

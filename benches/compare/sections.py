@@ -8,7 +8,9 @@ import random
 import time
 from dataclasses import replace
 
-from . import resp
+from tests.harness import call, encode
+
+from . import driver
 from .backups import RestorableCatstore, RestorableKvrocks, RestorableRedis
 from .cloud import CloudCatstore, CloudEtcd, CloudRedis, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
@@ -126,7 +128,7 @@ def collections(runner):
     fill += [("GEOADD", "places", int(member) % side / 100, int(member) // side / 100, member) for member in members]
     nearest = "FROMMEMBER", number, "BYRADIUS", 4, "km", "ASC", "COUNT", 10
     for server in servers:
-        resp.drive(server.port, [((resp.encode(*command), resp.INTEGER) for command in fill)] * 50)
+        driver.drive(server.port, [((encode(*command), driver.INTEGER) for command in fill)] * 50)
     reads = {
         "HGET": (("HGET", "hash", number), len(value)),
         "LRANGE of 100 elements": (("LRANGE", "list", 0, 99), 100),
@@ -161,7 +163,7 @@ def leaderboard(runner):
     for server in servers:
         for start in range(0, count, 2000):
             pairs = ((random.randrange(count), f"{index:012}") for index in range(start, start + 2000))
-            resp.call(server.port, "ZADD", "board", *itertools.chain.from_iterable(pairs))
+            call(server.port, "ZADD", "board", *itertools.chain.from_iterable(pairs))
         server.settle(timeout=10)
     # Kvrocks scans the set to find a rank, which takes most of a second.
     rank = RedisBenchmark(("ZRANK", "board", number), count)
@@ -261,13 +263,13 @@ def _restore(runner, kind, data):
     sample = [data.key(number) for number in (0, data.keys - 1, *random.choices(range(data.keys), k=1000))]
     with runner.running(kind) as source:
         source.load(data)
-        values = resp.call(source.port, "MGET", *sample)
+        values = call(source.port, "MGET", *sample)
         source.back_up(backup)
     os.sync()
     started = time.monotonic()
     with runner.running(kind, backup=backup) as target:
         seconds = time.monotonic() - started
-        if not all(values) or resp.call(target.port, "MGET", *sample) != values:
+        if not all(values) or call(target.port, "MGET", *sample) != values:
             raise Failure("the restored values differ from those that were loaded")
     run("rm", "-r", backup)
     return {"seconds": seconds}
@@ -292,7 +294,7 @@ def keys(runner):
         # Once it is idle, a worker scans its index for garbage, which takes about a second per million keys.
         time.sleep(5 * runner.settings.seconds)
         server.settle(timeout=120)
-        if resp.call(server.port, "DBSIZE") != count:
+        if call(server.port, "DBSIZE") != count:
             raise Failure(f"DBSIZE is not {count}")
         for suffix, before in ("", Catstore.fill_page_cache), (", cold", Catstore.evict_page_cache):
             for name in "GET", "SET":

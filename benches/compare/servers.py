@@ -14,8 +14,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from . import resp
-from .system import KIB, MIB, ROOT, TICK_SECONDS, Failure, Process, free_port, run
+from tests.harness import ROOT, call, free_port
+
+from . import driver
+from .system import KIB, MIB, TICK_SECONDS, Failure, Process, run
 
 CATSTORE = os.path.abspath(os.environ.get("CATSTORE_BIN") or ROOT / "target/release/catstore")
 KVROCKS = shutil.which("kvrocks") or str(ROOT / "target/kvrocks/bin/kvrocks")
@@ -106,7 +108,6 @@ class Server:
         self.program = command[0]
         process = Process([*self.wrapper, *command], self.directory / f"{len(self.processes)}.log", cgroup)
         self.processes.append(process)
-        process.start()
 
     def wait_until(self, description, probe, timeout=180):
         """Polls until `probe` returns a true value without failing. Stops early if a process exits."""
@@ -121,7 +122,7 @@ class Server:
         raise Failure(f"waiting until {description} on {self.label}: {problem}")
 
     def get(self, key):
-        return resp.call(self.port, "GET", key)
+        return call(self.port, "GET", key)
 
     def load(self, data, first=0):
         """Writes the keys of `data` with incompressible values, starting at key number `first`."""
@@ -130,9 +131,9 @@ class Server:
         def requests():
             for batch in data.batches(first, max(1, min(500, 256 * KIB // data.size))):
                 pairs = [pair % item for item in batch]
-                yield b"*%d\r\n$4\r\nMSET\r\n%b" % (1 + 2 * len(pairs), b"".join(pairs)), resp.OK
+                yield b"*%d\r\n$4\r\nMSET\r\n%b" % (1 + 2 * len(pairs), b"".join(pairs)), driver.OK
 
-        resp.drive(self.port, [requests()] * 8)
+        driver.drive(self.port, [requests()] * 8)
 
     def total(self, quantity):
         """Calls `quantity`, a `Process` method, on every process and returns the sum."""
@@ -201,7 +202,7 @@ class Catstore(Server):
             self.spawn([CATSTORE, "server", port, *options, *group], self.cgroups.get(index))
             # The founders start together. The others join one at a time, so that server N creates group N.
             if index + 1 >= self.replicas:
-                self.wait_until("the server is ready", lambda: resp.call(port, "GET", "absent") is None)
+                self.wait_until("the server is ready", lambda: call(port, "GET", "absent") is None)
         self.wait_until("all servers are voters", lambda: self._voters() == len(self.ports))
         if self.groups > 1:
             self.cli("rebalance")
@@ -222,7 +223,7 @@ class Catstore(Server):
         line = f"raft_role:{self.role}".encode()
         ports = self.wait_until(
             f"there is a {self.role}",
-            lambda: [port for port in self.ports if line in resp.call(port, "INFO", "replication")],
+            lambda: [port for port in self.ports if line in call(port, "INFO", "replication")],
         )
         return ports[0]
 
@@ -230,7 +231,7 @@ class Catstore(Server):
         """Returns a dictionary that maps each server's port to a hash tag owned by that server's group."""
         ranges, tags = self.status()["slots"], {}
         for tag in (f"{{{number}}}" for number in range(1000)):
-            slot = resp.call(self.cluster_ports[0], "CLUSTER", "KEYSLOT", tag)
+            slot = call(self.cluster_ports[0], "CLUSTER", "KEYSLOT", tag)
             group = next(owned["group"] for owned in ranges if owned["first"] <= slot <= owned["last"])
             tags.setdefault(self.ports[group], tag)
             if len(tags) == self.groups:
@@ -310,7 +311,7 @@ class Etcd(Server):
 
     @staticmethod
     def _request(port, path, body=None):
-        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=resp.TIMEOUT_SECONDS)
+        connection = http.client.HTTPConnection("127.0.0.1", port, timeout=driver.TIMEOUT_SECONDS)
         try:
             connection.request("POST" if body else "GET", path, body and json.dumps(body))
             response = connection.getresponse()

@@ -3,23 +3,18 @@
 import contextlib
 import itertools
 import os
-import random
-import signal
-import socket
 import subprocess
 import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from tests import harness
+
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 CPUS = len(os.sched_getaffinity(0))
 TICK_SECONDS = 1 / os.sysconf("SC_CLK_TCK")
 
 # Drop the variables that servers read options from, so that the report shows the actual configuration.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("CATSTORE_", "ETCD_"))}
-
-# Ports below the ephemeral range cannot be taken by an outgoing connection while a server restarts.
-_ports = itertools.count(random.randrange(20_000, 30_000))
 
 
 class Failure(Exception):
@@ -28,14 +23,6 @@ class Failure(Exception):
 
 class Unsupported(Exception):
     """A benchmark section cannot run on this machine."""
-
-
-def free_port():
-    """Returns a port that is unused and has not been returned before."""
-    for port in _ports:
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            return port
 
 
 def run_all(commands, timeout=300):
@@ -93,29 +80,14 @@ def _children_cpu_ticks(pid):
         return 0
 
 
-class Process:
-    """A server process. It has its own process group, so that killing it also kills its children."""
+class Process(harness.Process):
+    """A server process whose use of resources can be measured."""
 
     def __init__(self, command, log, cgroup=None):
-        self.command, self.log, self.cgroup = list(map(str, command)), log, cgroup
-        self.child = None
-
-    def start(self):
-        command = self.command
-        if self.cgroup:
+        if cgroup:
             # Join the cgroup before exec, because servers size their caches based on its limit at startup.
-            command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', self.cgroup.procs, *command]
-        with open(self.log, "ab") as log:
-            self.child = subprocess.Popen(
-                command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=ENVIRONMENT, start_new_session=True
-            )
-
-    def kill(self):
-        if self.child:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(self.child.pid, signal.SIGKILL)
-            self.child.wait()
-            self.child = None
+            command = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', cgroup.procs, *command]
+        super().__init__(command, log, env=ENVIRONMENT)
 
     @property
     def pid(self):

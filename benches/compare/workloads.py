@@ -11,9 +11,11 @@ import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from . import resp
+from tests.harness import ROOT, call, encode
+
+from . import driver
 from .servers import Dataset, Etcd
-from .system import ROOT, Failure, run, run_all
+from .system import Failure, run, run_all
 
 CONNECTIONS = 50
 SLOTS = 16384
@@ -97,7 +99,7 @@ class RedisBenchmark(Workload):
         for port, command in self.clients(server):
             for number in [0, self.keys - 1, *random.choices(range(self.keys), k=20)]:
                 words = [str(word).replace("__rand_int__", f"{number:012}") for word in command]
-                if len(resp.call(port, *words) or "") != self.reply_length:
+                if len(call(port, *words) or "") != self.reply_length:
                     raise Failure(f"{' '.join(words)} did not return the data that was loaded")
 
     def run(self, server, count):
@@ -107,7 +109,7 @@ class RedisBenchmark(Workload):
         cpu = _children_cpu_seconds()
         commands = [[*self.program, "-p", port, *options, *command] for port, command in clients]
         # redis-benchmark never exits if it cannot connect.
-        outputs = run_all(commands, timeout=resp.TIMEOUT_SECONDS)
+        outputs = run_all(commands, timeout=driver.TIMEOUT_SECONDS)
         # The last columns are requests per second, mean, min, p50, p95, p99 and max.
         rows = [[float(cell.strip('"')) for cell in output.strip().split(",")[-7:]] for output in outputs]
         # The tool's clock has a resolution of one millisecond.
@@ -126,13 +128,13 @@ class Pops(RedisBenchmark):
 
     def prepare(self, server):
         for key in self._lists():
-            if missing := self.length - int(resp.call(server.port, "LLEN", key)):
-                resp.call(server.port, "LPUSH", key, *[text_value(100)] * missing)
+            if missing := self.length - int(call(server.port, "LLEN", key)):
+                call(server.port, "LPUSH", key, *[text_value(100)] * missing)
         server.settle(timeout=10)
 
     def run(self, server, count):
         outcome = super().run(server, min(count, self.keys * self.length // 2))
-        if int(resp.call(server.port, "EXISTS", *self._lists())) != self.keys:
+        if int(call(server.port, "EXISTS", *self._lists())) != self.keys:
             raise Failure("a list ran empty")
         return outcome
 
@@ -168,10 +170,10 @@ class ClusterClient(RedisBenchmark):
     @classmethod
     def load(cls, size, server):
         """Writes until 99% of the keys exist. Only the tool knows its hash tags."""
-        goal = resp.call(server.port, "DBSIZE") + 0.99 * SLOTS
+        goal = call(server.port, "DBSIZE") + 0.99 * SLOTS
         for _ in range(30):
             cls.of("SET", size, server).run(server, SLOTS)
-            if resp.call(server.port, "DBSIZE") >= goal:
+            if call(server.port, "DBSIZE") >= goal:
                 return
         raise Failure("valkey-benchmark --cluster does not write to all slots")
 
@@ -232,13 +234,13 @@ class Scripted(Workload):
     """A workload that redis-benchmark cannot express. All requests are encoded before the clock starts."""
 
     def scripts(self, count):
-        """Returns the scripts to pass to `resp.drive`."""
+        """Returns the scripts to pass to `driver.drive`."""
         raise NotImplementedError
 
     def run(self, server, count):
         port, scripts = server.port, self.scripts(count)
         started, cpu = time.perf_counter(), time.process_time()
-        latencies = resp.drive(port, scripts)
+        latencies = driver.drive(port, scripts)
         seconds, cpu = time.perf_counter() - started, time.process_time() - cpu
         return Run(len(latencies), seconds, percentile(latencies, 99) * 1000, cpu)
 
@@ -256,16 +258,16 @@ class Mix(Scripted):
     read_share: float
 
     def scripts(self, count):
-        data, value, found = self.data, text_value(self.data.size), resp.bulk(self.data.size)
+        data, value, found = self.data, text_value(self.data.size), driver.bulk(self.data.size)
         ranks = random.choices(range(data.keys), cum_weights=_zipfian_weights(data.keys), k=count)
         # Multiplying by a large prime scatters the popular keys, as YCSB does by hashing.
         keys = [data.key(rank * 2_654_435_761 % data.keys) for rank in ranks]
         placeholder = data.key(0)
         get, put = (
             request.replace(placeholder, b"%b")
-            for request in (resp.encode("GET", placeholder), resp.encode("SET", placeholder, value))
+            for request in (encode("GET", placeholder), encode("SET", placeholder, value))
         )
-        steps = [(get % key, found) if random.random() < self.read_share else (put % key, resp.OK) for key in keys]
+        steps = [(get % key, found) if random.random() < self.read_share else (put % key, driver.OK) for key in keys]
         return [iter(steps)] * self.connections
 
 
@@ -276,7 +278,7 @@ class RisingScores(Scripted):
         now = time.time_ns() // 1000
         scores = range(now, now + max(1, count // self.connections))
         return [
-            iter([(resp.encode("ZADD", f"schedule:{client}", score, score), resp.INTEGER) for score in scores])
+            iter([(encode("ZADD", f"schedule:{client}", score, score), driver.INTEGER) for score in scores])
             for client in range(self.connections)
         ]
 
@@ -290,9 +292,9 @@ class JobQueue(Scripted):
         def script(client):
             claimed = f"claimed:{client}"
             steps = [
-                (resp.encode("LPUSH", "jobs", job), resp.INTEGER),
-                (resp.encode("BLMOVE", "jobs", claimed, "RIGHT", "LEFT", 0), resp.bulk(len(job))),
-                (resp.encode("LREM", claimed, 1, job), (b":1\r\n", 4)),
+                (encode("LPUSH", "jobs", job), driver.INTEGER),
+                (encode("BLMOVE", "jobs", claimed, "RIGHT", "LEFT", 0), driver.bulk(len(job))),
+                (encode("LREM", claimed, 1, job), (b":1\r\n", 4)),
             ]
             return iter(steps * max(1, count // len(steps) // self.connections))
 

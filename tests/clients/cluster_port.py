@@ -8,11 +8,10 @@ Normally called by `scripts/test-clients cluster-port`, which installs the clien
 
 import contextlib
 import re
-import signal
-import sys
 
-from cluster import Cluster, free_port, redis_cli, run, wait_until
-from writers import Writer, await_progress, finish_stage, kill
+from tests.harness import Cluster, call, free_port, info, run, wait_until
+
+from .writers import Writer, await_progress, finish_stage, kill
 
 LIBRARIES = "redis-py", "ioredis", "node-redis", "valkey-glide"
 # What the libraries report when they give up on redirects.
@@ -20,15 +19,15 @@ REDIRECT_LOOP = re.compile(r"moved|TTL exhausted", re.I)
 
 
 class ClusterWithPorts(Cluster):
-    def _launch(self, role, port, *options):
+    def launch(self, role, port, *options, env=None):
         cluster_port = free_port()
-        server = super()._launch(role, port, *options, "--cluster-port", cluster_port)
+        server = super().launch(role, port, *options, "--cluster-port", cluster_port, env=env)
         server.cluster_port = cluster_port
         return server
 
     def redirects(self):
         """Returns the number of MOVED replies that the running servers have sent."""
-        text = "".join(redis_cli(server.port, "INFO", "errorstats") for server in self.servers)
+        text = "".join(info(server.port, "errorstats") for server in self.servers)
         return sum(map(int, re.findall(r"errorstat_MOVED:count=(\d+)", text)))
 
 
@@ -65,11 +64,10 @@ def check_benchmark(server):
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with ClusterWithPorts() as cluster, contextlib.ExitStack() as stack:
-        first = cluster.start(replicas=3)
+        first = cluster.found(3, "--no-rebalance")
         for server in first:
-            wait_until("the server is healthy", lambda: "PONG" in redis_cli(server.cluster_port, "PING"))
+            wait_until("the server is healthy", lambda: call(server.cluster_port, "PING"))
         ports = [server.cluster_port for server in first]
         writers = [stack.enter_context(Writer(name, "cluster", ports, cluster.directory)) for name in LIBRARIES]
         check_stage(cluster, writers, "one group")
@@ -91,7 +89,7 @@ def main():
 
         cluster.entry = second[0]
         cluster.run("drain", "--group", 0)
-        wait_until("the first servers have exited", lambda: all(server.process.poll() is not None for server in first))
+        wait_until("the first servers have exited", lambda: not any(server.is_running() for server in first))
         check_stage(cluster, writers, "the first group was drained")
         check_slots(second[0], masters=1)
         # node-redis remembers only masters and the addresses that it was given, so it would have nobody left to ask.

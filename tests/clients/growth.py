@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs job queues and a cache with their default settings, while a group is added and the first one is drained.
 
 Each application runs twice: in database 0, and in a database of its own. It adds a job, waits for its result, prints
@@ -13,10 +12,9 @@ import os
 import re
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
-from cluster import Cluster, wait_until
+from tests.harness import Cluster, wait_until
 
 SOURCES = Path(__file__).resolve().parent
 INSTALLED = SOURCES.parents[1] / "target/clients"
@@ -64,7 +62,6 @@ def check_progress(applications, stage):
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with Cluster() as cluster, contextlib.ExitStack() as cleanup:
         # The applications connect to a master, because a drained node closes its connections.
         cluster.entry = cluster.add("master")

@@ -1,21 +1,19 @@
-#!/usr/bin/env python3
 """Counts the jobs that a queue loses while its leader is killed repeatedly. See docs/job-queues.md for results.
 
-Usage: CATSTORE_BIN=PATH tests/clients/job_loss.py [catstore] [redis-always] [redis-everysec]
+Usage: python3 -m tests.clients.job_loss [catstore] [redis-always] [redis-everysec]
 
-Normally called by `make test-job-loss`, which installs the clients. JOBS sets the number of jobs, and VERBOSE=1
+Normally called by `make qualify SUITES=job-loss`, which installs the clients. JOBS sets the number of jobs, and VERBOSE=1
 prints the errors that the clients saw. The test fails if catstore loses a job. Redis is run only for comparison.
 """
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
 from pathlib import Path
 
-from cluster import Cluster, Servers, free_port, redis_cli, wait_until
+from tests.harness import Cluster, Processes, call, free_port, info, wait_until
 
 JOBS = int(os.environ.get("JOBS", 20_000))
 WORKLOAD = Path(__file__).resolve().parents[2] / "target/clients/node/job_loss.js"
@@ -28,7 +26,7 @@ class Catstore(Cluster):
     """Three servers in their default configuration."""
 
     def start(self):
-        super().start(replicas=3)
+        self.found(3)
         return ["nodes", *(server.port for server in self.servers)]
 
     def fail_over(self):
@@ -38,7 +36,7 @@ class Catstore(Cluster):
         self.restart(leader)
 
 
-class Redis(Servers):
+class Redis(Processes):
     """A primary, a replica and three Sentinels."""
 
     def __init__(self, appendfsync):
@@ -70,11 +68,11 @@ class Redis(Servers):
         return self.spawn(port, ["redis-server", config, "--sentinel"])
 
     def _is_replicated(self):
-        return any("connected" in redis_cli(node.port, "ROLE").split() for node in self.nodes)
+        return any(b"connected" in call(node.port, "ROLE") for node in self.nodes)
 
     def _primary(self):
         """Returns the node that all Sentinels report as a healthy primary, if there is one."""
-        reports = [redis_cli(sentinel.port, "INFO", "sentinel") for sentinel in self.sentinels]
+        reports = [info(sentinel.port, "sentinel") for sentinel in self.sentinels]
         for node in self.nodes:
             status = f"status=ok,address=127.0.0.1:{node.port},slaves=1,sentinels=3"
             if all(status in report for report in reports):
@@ -119,7 +117,6 @@ def run_experiment(system, queue):
 
 
 def main(names):
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     columns = ["acknowledged", "kills", "lost", "unrecorded", "repeated", "seconds"]
     print(f"{'system':16}{'queue':8}", *(f"{column:>12}" for column in columns), flush=True)
     failed = False

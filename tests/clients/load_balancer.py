@@ -9,11 +9,10 @@ Normally called by `scripts/test-clients load-balancer`, which installs the clie
 import contextlib
 import os
 import shutil
-import signal
-import sys
 
-from cluster import Cluster, free_port, redis_cli, run, wait_until
-from writers import INSTALLED, Writer, finish_stage, kill
+from tests.harness import Cluster, call, free_port, run, wait_until
+
+from .writers import INSTALLED, Writer, finish_stage, kill
 
 LIBRARIES = "redis-py", "ioredis", "valkey-glide", "streaq"
 JUICEFS = INSTALLED / "failover/bin/juicefs"
@@ -36,7 +35,7 @@ def start_haproxy(cluster, servers):
     backends = [f"    server s{server.port} 127.0.0.1:{server.port}\n" for server in servers]
     config.write_text(HAPROXY_CONFIG.format(port=port) + "".join(backends))
     cluster.spawn(port, [shutil.which("haproxy") or "/usr/sbin/haproxy", "-n", 200, "-f", config])
-    wait_until("HAProxy is ready", lambda: "PONG" in redis_cli(port, "PING"))
+    wait_until("HAProxy is ready", lambda: call(port, "PING"))
     return port
 
 
@@ -73,7 +72,7 @@ def import_volume(cluster):
     port = free_port()
     options = ["--bind", "127.0.0.1", "--port", port, "--dir", cluster.directory, "--repl-diskless-sync-delay", 0]
     redis = cluster.spawn(port, ["redis-server", *options])
-    wait_until("Redis is ready", lambda: "PONG" in redis_cli(port, "PING"))
+    wait_until("Redis is ready", lambda: call(port, "PING"))
     volume = Volume(cluster.directory, port)
     volume.add_files(port)
     cluster.run("import", f"redis://127.0.0.1:{port}")
@@ -88,9 +87,8 @@ def kill_and_restart(cluster, writers, server, stage):
 
 
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     with Cluster() as cluster, contextlib.ExitStack() as stack:
-        servers = cluster.start(replicas=3)
+        servers = cluster.found(3, "--no-rebalance")
         volume = import_volume(cluster)
         port = start_haproxy(cluster, servers)
         volume.check(port)

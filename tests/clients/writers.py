@@ -8,7 +8,7 @@ import collections
 import subprocess
 from pathlib import Path
 
-from cluster import redis_cli, wait_until
+from tests.harness import call, wait_until
 
 SOURCES = Path(__file__).resolve().parent
 INSTALLED = SOURCES.parents[1] / "target/clients"
@@ -58,7 +58,7 @@ class Writer:
         assert self.process.wait(timeout=180) == 0, f"{self.library} has failed"
         outcomes = self.outcomes()
         keys = [f"{self.library}:{number}" for number in range(len(outcomes))]
-        counts = [int(line or 0) for line in redis_cli(port, "MGET", *keys).splitlines()]
+        counts = [int(value or 0) for value in call(port, "MGET", *keys)]
         for number, (outcome, count) in enumerate(zip(outcomes, counts, strict=True)):
             assert count >= 1 or outcome != "ok", f"the write of {keys[number]} was lost"
             # streaQ runs a task at least once.

@@ -12,8 +12,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-import network
-from network import ROOT, sh, wait_until
+from tests.harness import ROOT, network, run, wait_until
 
 PACKAGES = "systemd,dbus,sudo,openssh-server,ca-certificates,curl,redis-tools,prometheus"
 # The user `reader` may use sudo, and log in to every machine.
@@ -36,7 +35,7 @@ IMAGE = ROOT / "target/debian" / hashlib.sha256((PACKAGES + CUSTOMIZE).encode())
 def build_image():
     partial = IMAGE.with_suffix(".partial")
     partial.parent.mkdir(parents=True, exist_ok=True)
-    sh("rm", "-rf", "--one-file-system", partial)
+    run("rm", "-rf", "--one-file-system", partial)
     options = ["--variant=apt", f"--include={PACKAGES}", '--customize-hook=chroot "$1" sh -ec "$CUSTOMIZE"']
     command = ["unshare", "--mount", "mmdebstrap", *options, "bookworm", partial]
     subprocess.run(command, check=True, env={**os.environ, "CUSTOMIZE": CUSTOMIZE})
@@ -52,11 +51,11 @@ def isolate():
         return
     if not IMAGE.exists():
         build_image()
-    cgroup = Path(sh("findmnt", "-fn", "-t", "cgroup2", "-o", "TARGET").strip()) / f"catstore-machines-{os.getpid()}"
+    cgroup = Path(run("findmnt", "-fn", "-t", "cgroup2", "-o", "TARGET").strip()) / f"catstore-machines-{os.getpid()}"
     for number in [signal.SIGTERM, signal.SIGHUP]:
         signal.signal(number, signal.default_int_handler)
     try:
-        sys.exit(subprocess.call([sys.executable, "-B", *sys.argv], env={**os.environ, "MACHINES_CGROUP": cgroup}))
+        sys.exit(subprocess.call([sys.executable, *sys.orig_argv[1:]], env={**os.environ, "MACHINES_CGROUP": cgroup}))
     finally:
         remove_cgroup(cgroup)
 
@@ -87,7 +86,7 @@ class Host:
         self.machine.processes.append(parent)
         self.machine.connect()
         wait_until(f"{self.name} has booted", lambda: not socket.create_connection((self.name, 22), 1).close())
-        (self.pid,) = sh("pgrep", "--parent", parent.pid).split()
+        (self.pid,) = run("pgrep", "--parent", parent.pid).split()
         self.terminal = Terminal(self.name)
 
     def cut_power(self):
@@ -107,7 +106,7 @@ class Host:
     def run(self, line):
         """Runs a shell command that must succeed as root, and returns its standard output."""
         env = {"PATH": "/usr/sbin:/usr/bin", "HOME": "/root"}
-        return sh("nsenter", "--all", "--target", self.pid, "sh", "-ec", line, env=env, stdin=subprocess.DEVNULL)
+        return run("nsenter", "--all", "--target", self.pid, "sh", "-ec", line, env=env, stdin=subprocess.DEVNULL)
 
 
 class Terminal:

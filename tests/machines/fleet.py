@@ -1,7 +1,6 @@
-#!/usr/bin/env python3
 """Takes servers through a random sequence of what operators do, and checks after each step what catstore claims.
 
-Usage (as root): tests/machines/fleet.py BINARY COUNT | STEP...
+Usage (as root): python3 -m tests.machines.fleet COUNT | STEP...
 
 `SEED` selects the sequence. A step leaves the cluster complete, but changed: with other names, members and leaders.
 
@@ -23,8 +22,10 @@ import signal
 import sys
 import time
 
-from network import WAIT_TIMEOUT, Site, isolate, sh, wait_until
-from rig import KEYS, Archiver, Probes, Redis, Rig, Server, Workload, stored
+from tests.harness import BINARY, WAIT_TIMEOUT, run, wait_until
+from tests.harness.network import Site, isolate
+
+from .rig import KEYS, Archiver, Connection, Probes, Rig, Server, Workload, stored
 
 # The time that the status may take to show a silent failure, in seconds.
 DETECTION_TIME = 4
@@ -112,7 +113,7 @@ class Fleet:
         """Waits until every group accepts writes, on average within `limit` seconds each."""
 
         def write():
-            connection = Redis(random.choice([server for server in self.servers if server.is_running()]))
+            connection = Connection(random.choice([server for server in self.servers if server.is_running()]))
             begin = time.monotonic()
             for _ in 2 * KEYS:
                 self.workload.write(connection)
@@ -124,7 +125,7 @@ class Fleet:
         """Tests what the status and the probes say now. `victim` is the server that the cluster would miss most."""
         self.expect_writes()
         for server in self.servers:
-            wait_until(f"{server} reads if it is ready", lambda: not server.is_ready() or Redis(server)("SCARD", "a"))
+            wait_until(f"{server} reads if it is ready", lambda: not server.is_ready() or Connection(server)("SCARD", "a"))
         [group] = [group for group in wait_until("there is a status", self.status)["groups"] if group["name"] == victim.group]
         if group["fault_tolerance"].startswith("tolerates") or self.run("status", "--check")[0] == 0:
             victim.stop()
@@ -147,7 +148,7 @@ class Fleet:
         now = time.time()
         wait_until("the archiver has caught up", lambda: self.archiver.restorable_until() > now)
         for backup, *options in [[archive], [self.archiver.repository, "--branch", self.archiver.branch()]]:
-            Redis(self.scratch, timeout=60)("FLUSHALL")
+            Connection(self.scratch, timeout=60)("FLUSHALL")
             self.rig.must([self.scratch], "restore", backup, *options)
             assert acknowledged <= stored(self.scratch), f"{backup.name} lacks acknowledged writes"
 
@@ -161,7 +162,7 @@ class Fleet:
     def restart(self):
         leader, *others = self.any_group()
         server = self.random.choice([leader, leader, *others])
-        bystander = Redis(next(other for other in others if other is not server))
+        bystander = Connection(next(other for other in others if other is not server))
         (server.volume / "aquota.user").touch()
         server.stop(self.random.choice([signal.SIGKILL, signal.SIGTERM]))
         self.expect_writes()
@@ -323,7 +324,7 @@ class Fleet:
         self.servers[0].stop()
         copies = self.start_copies(snapshots)
         assert acknowledged <= stored(copies[-1]), "the copy lacks writes"
-        Redis(copies[0], timeout=60)("FLUSHALL")
+        Connection(copies[0], timeout=60)("FLUSHALL")
         self.start(self.servers[0])
         self.settle()
         for copy in copies:
@@ -524,9 +525,9 @@ class Fleet:
         others = [other for other in self.servers if other is not server]
         requests = [(3000, "PING"), (3000, "SUBSCRIBE news"), (3000, "BLPOP jobs 0")]
         requests += [(26379, "PSUBSCRIBE *"), (26479, "PING")]
-        clients = [Redis(server, port, timeout=60) for port, _ in requests]
+        clients = [Connection(server, port, timeout=60) for port, _ in requests]
         for client, (_, request) in zip(clients, requests):
-            client.send(request)
+            client.send(*request.split())
         server.route("add", others)
         for client in clients:
             client.input.read()
@@ -558,13 +559,13 @@ class Fleet:
         self.rig.dns.is_down = False
 
 
-def main(binary, *selection):
+def main(*selection):
     seed = int(os.environ.get("SEED") or time.time())
     print(f"SEED={seed}", flush=True)
     if selection[0].isdigit():
         selection = random.Random(seed).choices(list(STEPS), k=int(selection[0]))
     with Site() as site:
-        rig = Rig(site, os.path.realpath(binary))
+        rig = Rig(site, BINARY)
         try:
             fleet = Fleet(rig, seed)
             for number, name in enumerate(selection, 1):
@@ -578,7 +579,7 @@ def main(binary, *selection):
                 print(f", {time.monotonic() - begin:.0f} s", flush=True)
         finally:
             for server in rig.servers:
-                sh("umount", "-l", server.volume)
+                run("umount", "-l", server.volume)
     print(f"{len(selection)} steps passed, with {len(fleet.workload.acknowledged)} acknowledged writes")
 
 

@@ -1,14 +1,12 @@
-#!/usr/bin/env python3
 """Lints the Helm chart, submits it to a Kubernetes API server as a dry run, and runs the command lines that it renders.
 
-Usage (as root): tests/machines/helm.py BINARY. Needs helm, kubectl, kube-apiserver and etcd on the PATH.
+Usage (as root): python3 -m tests.machines.helm. Needs helm, kubectl, kube-apiserver and etcd on the PATH.
 
 There is no kubelet: each pod is a network namespace, in which the volumes are directories.
 """
 
 import base64
 import json
-import os
 import re
 import shutil
 import socket
@@ -17,9 +15,9 @@ import sys
 import urllib.request
 from pathlib import Path
 
-from network import ROOT, Site, isolate, sh, status, wait_until
+from tests.harness import BINARY, ROOT, run, wait_until
+from tests.harness.network import Site, isolate, status
 
-BINARY = os.path.realpath(sys.argv[1])
 CHART = ROOT / "packaging/helm/catstore"
 DOMAIN = "catstore-peers.default.svc"
 ACCOUNT = Path("/run/secrets/kubernetes.io/serviceaccount")
@@ -53,7 +51,7 @@ def start_kubernetes(site):
     """Starts an API server, and returns the `kubectl` command for it."""
     machine = site.add("kubernetes.default.svc")
     (machine.home / "users.csv").write_text("secret,admin,admin,system:masters\n")
-    sh("openssl", "genrsa", "-out", machine.home / "accounts.key")
+    run("openssl", "genrsa", "-out", machine.home / "accounts.key")
     machine.start("etcd")
     accounts = [f"--service-account-{name}-file=accounts.key" for name in ["key", "signing-key"]]
     options = ["--service-account-issuer=test", "--token-auth-file=users.csv", f"--advertise-address={machine.ip}"]
@@ -61,10 +59,10 @@ def start_kubernetes(site):
     machine.start("kube-apiserver", "--etcd-servers=http://127.0.0.1:2379", "--cert-dir=.", *accounts, *options)
     kubectl = ["kubectl", f"--server=https://{machine.ip}:6443", "--insecure-skip-tls-verify", "--token=secret"]
     kubectl.append(f"--cache-dir={machine.home}")
-    wait_until("the API server is ready", lambda: sh(*kubectl, "get", "namespace", "default"))
-    sh(*kubectl, "label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted")
-    sh(*kubectl, "apply", "-f", "-", input=SERVICE_MONITOR)
-    wait_until("ServiceMonitors are known", lambda: sh(*kubectl, "get", "servicemonitors") is not None)
+    wait_until("the API server is ready", lambda: run(*kubectl, "get", "namespace", "default"))
+    run(*kubectl, "label", "namespace", "default", "pod-security.kubernetes.io/warn=restricted")
+    run(*kubectl, "apply", "-f", "-", input=SERVICE_MONITOR)
+    wait_until("ServiceMonitors are known", lambda: run(*kubectl, "get", "servicemonitors") is not None)
     ACCOUNT.mkdir(parents=True)
     shutil.copy(machine.home / "apiserver.crt", ACCOUNT / "ca.crt")
     return kubectl
@@ -72,13 +70,13 @@ def start_kubernetes(site):
 
 def create_tokens(kubectl, objects):
     """Runs the command of the job twice with its permissions, and returns the Secret."""
-    sh(*kubectl, "apply", "-f", "-", input=sh("helm", "template", "catstore", CHART, "-s", "templates/tokens.yaml"))
+    run(*kubectl, "apply", "-f", "-", input=run("helm", "template", "catstore", CHART, "-s", "templates/tokens.yaml"))
     [pod] = [each["spec"]["template"]["spec"] for each in objects if each["kind"] == "Job"]
-    (ACCOUNT / "token").write_text(sh(*kubectl, "create", "token", pod["serviceAccountName"]))
+    (ACCOUNT / "token").write_text(run(*kubectl, "create", "token", pod["serviceAccountName"]))
     secrets = []
     for _ in range(2):
-        sh(*pod["containers"][0]["command"], env={"KUBERNETES_SERVICE_PORT": "6443"})
-        secrets.append(json.loads(sh(*kubectl, "get", "secret", "catstore-tokens", "-o", "json")))
+        run(*pod["containers"][0]["command"], env={"KUBERNETES_SERVICE_PORT": "6443"})
+        secrets.append(json.loads(run(*kubectl, "get", "secret", "catstore-tokens", "-o", "json")))
     assert secrets[0] == secrets[1], "the tokens have changed"
     return secrets[0]
 
@@ -87,12 +85,12 @@ def render(site, kubectl, values):
     """Returns the objects as the API server would store them."""
     file = site.directory / "values.json"
     file.write_text(json.dumps(values))
-    sh("helm", "lint", "--strict", CHART, "--values", file)
+    run("helm", "lint", "--strict", CHART, "--values", file)
     template = ["helm", "template", "catstore", CHART, "--values", file, "--kube-version", "1.30.0"]
-    manifest = sh(*template)
-    assert manifest == sh(*template), "the chart renders differently each time"
+    manifest = run(*template)
+    assert manifest == run(*template), "the chart renders differently each time"
     dry_run = ["create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-o", "json", "-f", "-"]
-    text, objects = sh(*kubectl, *dry_run, input=manifest), []
+    text, objects = run(*kubectl, *dry_run, input=manifest), []
     while text.strip():
         document, end = json.JSONDecoder().raw_decode(text.lstrip())
         objects, text = objects + document.get("items", [document]), text.lstrip()[end:]
@@ -144,7 +142,7 @@ def check_ports(objects, machine, container):
 
 def run_pods(objects):
     with Site() as site:
-        sh(BINARY, "token", "--tls", "catstore.default.svc", "--san", f"*.{DOMAIN}", cwd=site.directory)
+        run(BINARY, "token", "--tls", "catstore.default.svc", "--san", f"*.{DOMAIN}", cwd=site.directory)
         files = {"tls.crt": "catstore.default.svc.pem", "tls.key": "catstore.default.svc.key", "ca.crt": "catstore-ca.pem"}
         secrets = {"certificates": {key: (site.directory / file).read_bytes() for key, file in files.items()}}
         for secret in [each for each in objects if each["kind"] == "Secret"]:
@@ -156,16 +154,16 @@ def run_pods(objects):
                 wait_until(f"the {kind} of {machine.name} passes", lambda: probe(machine, container, kind))
             check_ports(objects, machine, container)
         env = pods[-1][1]
-        sh(BINARY, "put", "A", "happy", env=env)
+        run(BINARY, "put", "A", "happy", env=env)
         expected = [(16384 // len(sets), each["spec"]["replicas"]) for each in sets]
-        groups = lambda: [(group["slots"], len(group["voters"])) for group in status(BINARY, env)["groups"]]
+        groups = lambda: [(group["slots"], len(group["voters"])) for group in status(env)["groups"]]
         wait_until("the groups have their slots and voters", lambda: groups() == expected)
-        assert sh(BINARY, "get", "A", env=pods[0][1]) == "happy"
+        assert run(BINARY, "get", "A", env=pods[0][1]) == "happy"
         for monitor in [each for each in objects if each["kind"] == "ServiceMonitor"]:
             credentials = monitor["spec"]["endpoints"][0]["authorization"]["credentials"]
             token = secrets[credentials["name"]][credentials["key"]].decode()
             curl = ["curl", "-sk", "-o", "/dev/null", "-w", "%{http_code}", "--oauth2-bearer", token]
-            assert [sh(*curl, f"https://{machine.ip}:3000/{path}") for path in ["metrics", "kv/A"]] == ["200", "403"]
+            assert [run(*curl, f"https://{machine.ip}:3000/{path}") for path in ["metrics", "kv/A"]] == ["200", "403"]
         print(f"{len(objects)} objects were accepted, and {len(pods)} pods formed a cluster")
 
 

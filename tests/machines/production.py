@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Types the commands of docs/production.md, in order, on machines that run the Debian package under a real systemd.
 
 Meanwhile, an application uses a queue and a cache. Each section has a method of `Year`, which causes the accident that
@@ -6,9 +5,9 @@ the section answers, and checks its outcome. Every command that catstore recomme
 Like those of the page, it is run with sudo.
 
 Stand-ins: /etc/hosts for DNS, SeaweedFS for S3, and memory for disks. Prometheus is installed beforehand, and has no
-Alertmanager. The package of the upgrade has the same binary; `make test-upgrade` mixes versions.
+Alertmanager. The package of the upgrade has the same binary; `make qualify SUITES=upgrade` mixes versions.
 
-Usage (as root): tests/machines/production.py BINARY
+Usage (as root): python3 -m tests.machines.production
 """
 
 import contextlib
@@ -24,8 +23,10 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from debian import Host, Terminal, isolate
-from network import ROOT, Site, sh, wait_until
+from tests.harness import BINARY, ROOT, run, wait_until
+from tests.harness.network import Site
+
+from .debian import Host, Terminal, isolate
 
 PAGE = (ROOT / "docs/production.md").read_text()
 # Recommended commands that change nothing, and so can be run at once.
@@ -45,13 +46,13 @@ def sections():
 def build_packages(binary, directory):
     """Builds a package of each version that the page names."""
     directory.mkdir()
-    architecture = sh("dpkg", "--print-architecture").strip()
+    architecture = run("dpkg", "--print-architecture").strip()
     env = {**os.environ, "HOST_BINARY": binary, "COMPRESSION": "none"}
     first, second = dict.fromkeys(re.findall(r"catstore_\S+\.deb", PAGE))
-    sh(ROOT / "packaging/build-deb", binary, architecture, "/dev/null", directory / first, env=env)
-    sh("dpkg-deb", "--raw-extract", directory / first, directory / "files")
-    sh("sed", "-i", f"s/^Version:.*/Version: {second.split('_')[1]}/", directory / "files/DEBIAN/control")
-    sh("dpkg-deb", "-Znone", "--build", directory / "files", directory / second)
+    run(ROOT / "packaging/build-deb", binary, architecture, "/dev/null", directory / first, env=env)
+    run("dpkg-deb", "--raw-extract", directory / first, directory / "files")
+    run("sed", "-i", f"s/^Version:.*/Version: {second.split('_')[1]}/", directory / "files/DEBIAN/control")
+    run("dpkg-deb", "-Znone", "--build", directory / "files", directory / second)
     return [directory / first, directory / second]
 
 
@@ -59,7 +60,7 @@ def start_bucket(site, binary):
     """Serves the bucket of the page, and returns the certificate of its CA."""
     env = dict(re.findall(r"(?m)^(AWS_\w+)=(.*)", PAGE))
     machine = site.add("s3.example.com")
-    sh(binary, "token", "--tls", machine.name, cwd=machine.home)
+    run(binary, "token", "--tls", machine.name, cwd=machine.home)
     options = ["-s3", "-s3.port=443", f"-s3.cert.file={machine.name}.pem", f"-s3.key.file={machine.name}.key"]
     options += ["-dir=.", f"-ip={machine.ip}", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-s3.port.iceberg=0"]
     # SeaweedFS leaves sockets with fixed names in /tmp, so it gets its own, which may hide the program.
@@ -69,7 +70,7 @@ def start_bucket(site, binary):
     curl = ["curl", "-fi", "-XPUT", "--cacert", ca, "--aws-sigv4", "aws:amz:us-east-1:s3"]
     curl += ["-u", "{AWS_ACCESS_KEY_ID}:{AWS_SECRET_ACCESS_KEY}".format(**env)]
     curl += ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", f"https://{machine.name}/backups"]
-    wait_until("the bucket exists", lambda: sh(*curl))
+    wait_until("the bucket exists", lambda: run(*curl))
     return ca.read_text()
 
 
@@ -176,13 +177,13 @@ class Year:
     def __init__(self, site, binary):
         self.site = site
         self.packages = build_packages(binary, site.directory / "packages")
-        self.reader = Reader(re.findall(r"catstore-(\S+)\.1", sh("dpkg-deb", "--contents", self.packages[0])))
+        self.reader = Reader(re.findall(r"catstore-(\S+)\.1", run("dpkg-deb", "--contents", self.packages[0])))
         self.bucket_ca = start_bucket(site, binary)
         self.hosts = {}
         self.servers = []
         self.admin = self.add_host("admin")
         site.add("old").start("redis-server", "--protected-mode", "no", "--repl-diskless-sync-delay", 0)
-        wait_until("Redis runs", lambda: sh("redis-cli", "-h", "old", "ping"))
+        wait_until("Redis runs", lambda: run("redis-cli", "-h", "old", "ping"))
         self.application = Application(site)
         self.application.deploy("redis://old:6379/0", "redis://old:6379/0")
         self.errors_read = 0
@@ -224,10 +225,10 @@ class Year:
 
     def redis(self, *command):
         """Sends a command to the database of the queue."""
-        return sh("redis-cli", "-e", "--cacert", self.application.ca, "-u", self.urls[0], *command).split()
+        return run("redis-cli", "-e", "--cacert", self.application.ca, "-u", self.urls[0], *command).split()
 
     def prometheus(self, query):
-        reply = sh("curl", "-fsS", "http://admin:9090/api/v1/query", "--data-urlencode", f"query={query}")
+        reply = run("curl", "-fsS", "http://admin:9090/api/v1/query", "--data-urlencode", f"query={query}")
         return json.loads(reply)["data"]["result"]
 
     def wait_until_scraped(self):
@@ -299,17 +300,17 @@ class Year:
         assert len(self.urls) == 2 and self.redis("DBSIZE") == ["0"]
 
     def move_in(self):
-        sh("redis-cli", "-h", "old", "MSET", "schedule:daily", "report", "schedule:monthly", "invoices")
+        run("redis-cli", "-h", "old", "MSET", "schedule:daily", "report", "schedule:monthly", "invoices")
         yield
         assert self.reader.importer.wait() == 0
         self.reader.read(self.alpha, self.reader.importer.screen())
-        assert "NOREPLICAS" in sh("redis-cli", "-h", "old", "SET", "late", 1)
+        assert "NOREPLICAS" in run("redis-cli", "-h", "old", "SET", "late", 1)
         self.application.deploy(*self.urls)
 
         way_back = self.reader.advice("CONFIG SET")
-        assert sh("redis-cli", "-h", "old", input=f"{way_back}\nSET late 1\n").split() == ["OK", "OK"]
+        assert run("redis-cli", "-h", "old", input=f"{way_back}\nSET late 1\n").split() == ["OK", "OK"]
         self.reader.succeeded.add(way_back)
-        sh("redis-cli", "-h", "old", "SHUTDOWN", "NOSAVE")
+        run("redis-cli", "-h", "old", "SHUTDOWN", "NOSAVE")
 
     def back_up(self):
         with self.unnoticed():
@@ -434,7 +435,7 @@ def main():
     isolate()
     sys.stdout.reconfigure(line_buffering=True)
     with Site() as site:
-        year = Year(site, Path(sys.argv[1]).resolve())
+        year = Year(site, Path(BINARY))
         try:
             for heading, commands in sections():
                 year.follow(heading, commands)

@@ -19,7 +19,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from network import ROOT, sh, wait_until
+from tests.harness import ROOT, Redis, run, wait_until
 
 DOMAIN = "fleet.test"
 BRIDGE = "10.9.0.1"
@@ -63,8 +63,8 @@ class Rig:
         self.numbers = itertools.count()
         self.servers = []
         files = site.directory
-        sh(binary, "token", "--tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
-        sh("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/slow_fsync.c")
+        run(binary, "token", "--tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
+        run("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/slow_fsync.c")
         self.token = (files / "catstore-token").read_text().split()[-1]
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.load_verify_locations(files / "catstore-ca.pem")
@@ -102,7 +102,7 @@ class Host:
     def route(self, action, others):
         """Adds or deletes rules that drop all packets to `others`."""
         for other in others:
-            sh("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
+            run("ip", "-n", self.machine.namespace, "route", action, "blackhole", other.machine.ip)
 
 
 class Server(Host):
@@ -114,7 +114,7 @@ class Server(Host):
         self.machine = rig.site.add(self.name, publish=False)
         self.volume = self.machine.home / "volume"
         self.volume.mkdir()
-        sh("mount", "-t", "tmpfs", "-o", "size=300m", "none", self.volume)
+        run("mount", "-t", "tmpfs", "-o", "size=300m", "none", self.volume)
         rig.dns.names[self.host] = self.machine.ip
         rig.servers.append(self)
 
@@ -150,7 +150,7 @@ class Server(Host):
         if self.is_running():
             self.process.send_signal(signal.SIGSTOP)
             os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        sh("cp", "-a", self.volume, copy)
+        run("cp", "-a", self.volume, copy)
         if self.is_running():
             self.process.send_signal(signal.SIGCONT)
         return copy
@@ -158,13 +158,13 @@ class Server(Host):
     def restore(self, snapshot):
         """Kills the server, and replaces the contents of its volume. `None` leaves it empty."""
         self.stop()
-        sh("find", self.volume, "-mindepth", "1", "-delete")
+        run("find", self.volume, "-mindepth", "1", "-delete")
         if snapshot:
-            sh("cp", "-a", f"{snapshot}/.", self.volume)
+            run("cp", "-a", f"{snapshot}/.", self.volume)
 
     def fill(self, name, leaving):
         """Creates a file on the volume, so that `leaving` bytes remain free."""
-        sh("fallocate", "-l", shutil.disk_usage(self.volume).free - leaving, self.volume / name)
+        run("fallocate", "-l", shutil.disk_usage(self.volume).free - leaving, self.volume / name)
 
     @contextlib.contextmanager
     def slow_disk(self, milliseconds):
@@ -220,8 +220,8 @@ class Server(Host):
         assert "panicked at" not in self.machine.log.read_text(), f"{self} has panicked"
         if self.rig.dns.names.get(self.host) == self.machine.ip:
             del self.rig.dns.names[self.host]
-        sh("umount", "-l", self.volume)
-        sh("ip", "netns", "delete", self.machine.namespace)
+        run("umount", "-l", self.volume)
+        run("ip", "netns", "delete", self.machine.namespace)
         shutil.rmtree(self.machine.home)
         self.rig.servers.remove(self)
 
@@ -266,14 +266,11 @@ class Archiver(Host):
         return datetime.fromisoformat(moments[-1].replace("Z", "+00:00")).timestamp() if moments else 0
 
 
-class Redis:
-    """A connection. An error reply raises `OSError`, and the end of the stream `ConnectionError`."""
+class Connection(Redis):
+    """An admin's connection to `server`."""
 
     def __init__(self, server, port=3000, timeout=3):
-        plain = socket.create_connection((server.machine.ip, port), timeout)
-        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket = server.rig.tls.wrap_socket(plain)
-        self.input = self.socket.makefile("rb")
+        super().__init__(port, server.machine.ip, timeout, server.rig.tls)
         self.database = 0
         self("AUTH", server.rig.token)
 
@@ -285,32 +282,12 @@ class Redis:
             self.database = database
         return self(command, name, *arguments)
 
-    def __call__(self, *words):
-        self.send(*words)
-        return self.read()
-
-    def send(self, *words):
-        self.socket.sendall(f"{' '.join(map(str, words))}\r\n".encode())
-
-    def read(self):
-        line = self.input.readline().decode()
-        kind, text = line[:1], line[1:-2]
-        if not kind:
-            raise ConnectionError("the connection was closed")
-        if kind in "-H":
-            raise OSError(text)
-        if kind == "$":
-            return self.input.read(int(text) + 2)[:-2].decode()
-        if kind == "*":
-            return [self.read() for _ in range(int(text))]
-        return int(text) if kind == ":" else text
-
 
 def stored(server):
     """Returns the numbers that `server` serves."""
 
     def read():
-        connection = Redis(server)
+        connection = Connection(server)
         return [{int(number) for key in KEYS for number in connection.on_key("SMEMBERS", key)}]
 
     return wait_until(f"{server} serves reads", read)[0]
@@ -340,7 +317,7 @@ class Workload:
             with self.pause:
                 try:
                     for server in {writer, reader} - connections.keys():
-                        connections[server] = Redis(server, timeout=1)
+                        connections[server] = Connection(server, timeout=1)
                     number = self.write(connections[writer])
                     if not connections[reader].on_key("SISMEMBER", KEYS[number % len(KEYS)], number):
                         self.missing.add(number)
@@ -359,11 +336,11 @@ class Probes(contextlib.AbstractContextManager):
         self.is_done = threading.Event()
         self.acknowledged = {server.name: [] for server in servers}
         self.received = {server: {other.name: [] for other in servers} for server in servers}
-        self.subscribers = {server: Redis(server, timeout=None) for server in servers}
+        self.subscribers = {server: Connection(server, timeout=None) for server in servers}
         for subscriber in self.subscribers.values():
             subscriber("SUBSCRIBE", "probes")
         self.threads = concurrent.futures.ThreadPoolExecutor(2 * len(servers))
-        self.senders = [self.threads.submit(self.send, server, Redis(server, timeout=60)) for server in servers]
+        self.senders = [self.threads.submit(self.send, server, Connection(server, timeout=60)) for server in servers]
         for server in servers:
             self.threads.submit(self.receive, server)
 
@@ -387,12 +364,12 @@ class Probes(contextlib.AbstractContextManager):
                 self.errors.append(f"{server}: {error!r}")
                 self.failing_since.setdefault(server, time.monotonic())
                 with contextlib.suppress(OSError):
-                    connection = Redis(server, timeout=60)
+                    connection = Connection(server, timeout=60)
 
     def receive(self, server):
         with contextlib.suppress(OSError):
             while True:
-                publisher, count = self.subscribers[server].read()[2].split(":")
+                publisher, count = self.subscribers[server].read()[2].decode().split(":")
                 self.received[server][publisher].append(int(count))
         self.disconnected.append(server)
 

@@ -1,19 +1,18 @@
-#!/usr/bin/env python3
 """Measures how long Sentinel clients cannot write after the leader is lost. See docs/job-queues.md for results.
 
-Usage (as root): CATSTORE_BIN=PATH tests/machines/sentinel.py [catstore] [redis]
+Usage (as root): python3 -m tests.machines.sentinel [catstore] [redis]
 
-Normally called by `make test-sentinel`, which installs the clients. The test fails if a client of catstore does not
+Normally called by `make qualify SUITES=sentinel`, which installs the clients. The test fails if a client of catstore does not
 recover, or if a write or a job is lost. Sidekiq is exempt from the latter, because it pops a job before it runs it.
 """
 
 import json
-import os
 import subprocess
 import sys
 import time
 
-from network import ROOT, Site, isolate, sh, wait_until
+from tests.harness import BINARY, ROOT, run, wait_until
+from tests.harness.network import Site, isolate
 
 NAMES = ["alpha", "beta", "gamma"]
 CLIENTS = ROOT / "target/clients"
@@ -29,7 +28,7 @@ WORKLOADS = {
 def start_catstore(machines):
     for machine in machines:
         options = ["--peers", ",".join(NAMES), "--sentinel-port", 26379, "--insecure"]
-        machine.start(os.environ["CATSTORE_BIN"], "server", *options)
+        machine.start(BINARY, "server", *options)
     for machine in machines:
         machine.wait_ready()
 
@@ -41,12 +40,12 @@ def start_redis(machines):
         role = [] if machine is primary else ["--replicaof", primary.ip, 6379]
         options = ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", 0]
         machine.start("redis-server", "--protected-mode", "no", *options, *role)
-    wait_until("the replicas are online", lambda: sh("redis-cli", "-h", primary.ip, "INFO").count("=online") == 2)
+    wait_until("the replicas are online", lambda: run("redis-cli", "-h", primary.ip, "INFO").count("=online") == 2)
     for machine in machines:
         settings = f"sentinel monitor mymaster {primary.ip} 6379 2\nsentinel down-after-milliseconds mymaster 5000\n"
         (machine.home / "sentinel.conf").write_text(settings + "sentinel failover-timeout mymaster 10000\n")
         machine.start("redis-server", "sentinel.conf", "--sentinel")
-    is_ready = lambda name: "slaves=2,sentinels=3" in sh("redis-cli", "-h", name, "-p", 26379, "INFO")
+    is_ready = lambda name: "slaves=2,sentinels=3" in run("redis-cli", "-h", name, "-p", 26379, "INFO")
     wait_until("the Sentinels know each other", lambda: all(map(is_ready, NAMES)))
 
 
@@ -55,7 +54,7 @@ def run_experiment(start, workload, fault):
         machines = [site.add(name) for name in NAMES]
         start(machines)
         ask = ["redis-cli", "-h", "alpha", "-p", 26379, "SENTINEL", "get-master-addr-by-name", "mymaster"]
-        host = wait_until("there is a leader", lambda: sh(*ask).split())[0]
+        host = wait_until("there is a leader", lambda: run(*ask).split())[0]
         [leader] = [machine for machine in machines if host in [machine.name, machine.ip]]
         with open(site.directory / "errors", "w+") as errors:
             options = {"cwd": site.directory, "stdout": subprocess.PIPE, "stderr": errors, "start_new_session": True}

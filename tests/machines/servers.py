@@ -1,28 +1,25 @@
-#!/usr/bin/env python3
 """Three servers with tokens and TLS form one cluster, whatever the order of events, and replace lost machines.
 
-Usage (as root): tests/machines/servers.py BINARY. ROUNDS sets the number of random starts.
+Usage (as root): python3 -m tests.machines.servers. ROUNDS sets the number of random starts.
 """
 
 import itertools
 import os
 import random
-import socket
 import ssl
-import sys
 import threading
 import time
 
-from network import Site, isolate, sh, status, wait_until
+from tests.harness import BINARY, Redis, run, wait_until
+from tests.harness.network import Site, isolate, status
 
-BINARY = os.path.realpath(sys.argv[1])
 NAMES = ["alpha", "beta", "gamma"]
 
 
 class Cluster(Site):
     def __init__(self):
         super().__init__()
-        sh(BINARY, "token", "--tls", "alpha,beta,gamma,delta", "--san", "cats", cwd=self.directory)
+        run(BINARY, "token", "--tls", "alpha,beta,gamma,delta", "--san", "cats", cwd=self.directory)
         self.env = {
             "CATSTORE_TOKEN_FILE": f"{self.directory}/catstore-token",
             "CATSTORE_CA": f"{self.directory}/catstore-ca.pem",
@@ -37,20 +34,18 @@ class Cluster(Site):
         machine.start(BINARY, "server", "--peers", ",".join(NAMES), env=env)
 
     def redis(self, host, command):
-        """Returns the first line of the reply. The certificate is checked against the name that all servers share."""
-        with self.tls.wrap_socket(socket.create_connection((host, 3000), timeout=3), server_hostname="cats") as stream:
-            stream.sendall(f"AUTH {self.token}\r\n{command}\r\n".encode())
-            replies = stream.makefile("rb")
-            replies.readline()
-            return replies.readline().decode().strip()
+        """Returns the reply. The certificate is checked against the name that all servers share."""
+        with Redis(3000, host, timeout=3, tls=self.tls, server_name="cats") as connection:
+            connection("AUTH", self.token)
+            return connection(*command.split())
 
     def check(self, size=3):
         """Checks that all names belong to one cluster, with `size` members of which three vote."""
-        document = status(BINARY, self.env)
+        document = status(self.env)
         members = [worker for worker in document["workers"] if not worker["removal_reason"]]
         assert sorted(worker["host"] for worker in members) == sorted([*NAMES, "delta"][:size]), members
         assert len(document["masters"]) == size and len(document["master_voters"]) == 3, document
-        is_healthy = lambda: status(BINARY, self.env)["groups"][0]["fault_tolerance"].endswith("among 3 voters")
+        is_healthy = lambda: status(self.env)["groups"][0]["fault_tolerance"].endswith("among 3 voters")
         wait_until("the group tolerates a failure", is_healthy)
 
 
@@ -59,7 +54,7 @@ def start_together():
         machines, started = [cluster.add(name) for name in NAMES], time.monotonic()
         for machine in machines:
             cluster.start(machine)
-        wait_until("a write is acknowledged", lambda: cluster.redis("beta", "SET key value") == "+OK")
+        wait_until("a write is acknowledged", lambda: cluster.redis("beta", "SET key value") == b"OK")
         print(f"started together: the first write was acknowledged after {time.monotonic() - started:.1f} s")
         cluster.check()
 
@@ -92,7 +87,7 @@ def replace_every_machine():
         def write(host):
             for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):
                 try:
-                    if cluster.redis(host, f"SET {host}-{number} x") == "+OK":
+                    if cluster.redis(host, f"SET {host}-{number} x") == b"OK":
                         acknowledged.append(f"{host}-{number}")
                 except OSError:
                     time.sleep(0.05)
@@ -113,7 +108,7 @@ def replace_every_machine():
         for writer in writers:
             writer.join()
         cluster.check()
-        stored = sh(BINARY, "list", "--keys-only", env=cluster.env).split()
+        stored = run(BINARY, "list", "--keys-only", env=cluster.env).split()
         assert acknowledged and set(acknowledged) <= set(stored)
         print(f"replaced every machine: all {len(acknowledged)} acknowledged writes are there")
 

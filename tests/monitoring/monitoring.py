@@ -1,28 +1,20 @@
-#!/usr/bin/env python3
 """Tests the alert rules and the dashboard with Prometheus, and the Redis statistics with redis_exporter.
 
-Usage: tests/monitoring/monitoring.py BINARY [rules] [exporter] [alerts]
+Usage: python3 -m tests.monitoring.monitoring [rules] [exporter] [alerts]
 
-Normally called by `make test-monitoring`. It takes about three minutes, because the rules run with their real delays.
+Normally called by `make qualify SUITES=monitoring`. It takes about three minutes, because the rules run with their real delays.
 """
 
-import contextlib
 import json
 import re
 import shutil
-import signal
-import socket
 import subprocess
 import sys
 import time
 import urllib.parse
-import urllib.request
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.insert(0, str(ROOT / "tests/clients"))
-
-from cluster import Servers, free_port, wait_until
+from tests.harness import BINARY, ROOT, Cluster, Redis, ReplyError, free_port, http, wait_until
 
 RULES = ROOT / "packaging/prometheus/alerts.yml"
 TLS_METRIC = "catstore_certificate_expiry_timestamp_seconds"
@@ -30,52 +22,34 @@ LOAD_SECONDS = 30
 
 
 def get(port, path, **parameters):
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     query = "?" + urllib.parse.urlencode(parameters) if parameters else ""
-    with opener.open(f"http://127.0.0.1:{port}{path}{query}", timeout=20) as response:
-        return response.read().decode()
+    return http(port, path + query).decode()
 
 
 def assert_equal(actual, expected):
     assert actual == expected, f"expected {expected}, got {actual}"
 
 
-class Redis(contextlib.AbstractContextManager):
-    """A connection that sends no commands of its own, and does not support replies with arrays."""
-
-    def __init__(self, port):
-        with socket.create_connection(("127.0.0.1", port), timeout=30) as connection:
-            self.stream = connection.makefile("rwb")
-
-    def __exit__(self, *_):
-        self.stream.close()
-
-    def send(self, command):
-        self.stream.write(f"{command}\r\n".encode())
-        self.stream.flush()
-
-    def call(self, command):
-        self.send(command)
-        line = self.stream.readline().decode().strip()
-        return self.stream.read(int(line[1:]) + 2)[:-2].decode() if re.fullmatch(r"\$\d+", line) else line
+def assert_error(client, command, prefix):
+    try:
+        client(*command.split())
+    except ReplyError as error:
+        assert str(error).startswith(prefix), error
+    else:
+        raise AssertionError(f"{command} has succeeded")
 
 
-class Cluster:
-    """Three servers."""
-
-    def __init__(self, servers, binary):
-        ports = [free_port() for _ in range(3)]
-        self.binary, self.addresses = binary, [f"127.0.0.1:{port}" for port in ports]
-        options = ["--peers", ",".join(self.addresses), "--cache", "64MiB", "--reserve", "64MiB"]
-        self.nodes = [
-            servers.spawn(port, [binary, "server", port, "--data", servers.directory / str(port), *options])
-            for port in ports
-        ]
-        wait_until("the cluster is healthy", lambda: all(get(port, "/readyz") for port in ports) and self.check() == 0)
+class Servers(Cluster):
+    def start(self):
+        """Starts three servers."""
+        self.nodes = self.found(3, "--cache", "64MiB", "--reserve", "64MiB")
+        self.addresses = [f"127.0.0.1:{node.port}" for node in self.nodes]
+        is_healthy = lambda: all(get(node.port, "/readyz") for node in self.nodes) and self.check() == 0
+        wait_until("the cluster is healthy", is_healthy)
 
     def check(self):
         """Returns the exit status of `catstore status --check`."""
-        command = [self.binary, "status", "--check", "--master", ",".join(self.addresses)]
+        command = [BINARY, "status", "--check", "--master", ",".join(self.addresses)]
         return subprocess.run(command, capture_output=True, timeout=60).returncode
 
 
@@ -109,7 +83,7 @@ class Prometheus:
         wait_until(f"{names} fire", lambda: names <= self.alerts(["firing"]), timeout=120)
 
 
-def test_rules(_binary):
+def test_rules():
     subprocess.run(["promtool", "check", "rules", RULES], check=True)
     unit_tests = Path(__file__).with_name("alerts_test.yml")
     subprocess.run(["promtool", "test", "rules", unit_tests], check=True)
@@ -130,25 +104,25 @@ def check_exporter(exporter, port):
 
     wait_until("the exporter reaches the server", lambda: scrape()["up"])
     with Redis(port) as client, Redis(port) as blocked, Redis(port) as subscriber:
-        assert_equal(client.call("CLIENT SETNAME shop"), "+OK")
-        assert_equal(client.call("CONFIG RESETSTAT"), "+OK")
+        assert_equal(client("CLIENT", "SETNAME", "shop"), b"OK")
+        assert_equal(client("CONFIG", "RESETSTAT"), b"OK")
         started = time.monotonic()
         for index in range(40):
-            assert_equal(client.call(f"SET key{index} value"), "+OK")
+            assert_equal(client("SET", f"key{index}", "value"), b"OK")
         elapsed = time.monotonic() - started
         for index in range(65):
-            assert_equal(client.call(f"GET key{index}"), "value" if index < 40 else "$-1")
+            assert_equal(client("GET", f"key{index}"), b"value" if index < 40 else None)
         for _ in range(3):
-            assert client.call("LPUSH key0 value").startswith("-WRONGTYPE")
-        assert client.call("GET").startswith("-ERR")
+            assert_error(client, "LPUSH key0 value", "WRONGTYPE")
+        assert_error(client, "GET", "ERR")
         started = time.monotonic()
-        assert_equal(client.call('EVAL "local n = 0 for i = 1, 2e7 do n = n + 1 end return n" 0'), ":20000000")
+        assert_equal(client("EVAL", "local n = 0 for i = 1, 2e7 do n = n + 1 end return n", 0), 20_000_000)
         script_elapsed = time.monotonic() - started
-        blocked.send("BLPOP jobs 0")
-        subscriber.send("SUBSCRIBE news weather")
-        subscriber.send("PSUBSCRIBE sport*")
+        blocked.send("BLPOP", "jobs", 0)
+        subscriber.send("SUBSCRIBE", "news", "weather")
+        subscriber.send("PSUBSCRIBE", "sport*")
         expired = scrape()["expired_keys_total"]
-        assert_equal(client.call("PSETEX brief 1 value"), "+OK")
+        assert_equal(client("PSETEX", "brief", 1, "value"), b"OK")
 
         # The exporter is the fourth client, once the server has noticed the end of its previous connection.
         gauges = {"connected_clients": 4, "blocked_clients": 1, 'db_keys{db="db0"}': 40}
@@ -186,7 +160,7 @@ def check_exporter(exporter, port):
     assert min(seconds, 1) / 2 <= median <= seconds * 2, (median, seconds)
 
 
-def test_exporter(binary):
+def test_exporter():
     with Servers() as servers:
         exporter, redis = free_port(), free_port()
         options = [f"-web.listen-address=127.0.0.1:{exporter}", "-redis.addr=", "-export-client-list"]
@@ -194,7 +168,8 @@ def test_exporter(binary):
         # Redis shows that the expectations are right.
         servers.spawn(redis, ["redis-server", "--bind", "127.0.0.1", "--port", redis, "--dir", servers.directory])
         check_exporter(exporter, redis)
-        for node in Cluster(servers, binary).nodes:
+        servers.start()
+        for node in servers.nodes:
             check_exporter(exporter, node.port)
 
 
@@ -205,9 +180,9 @@ def run_load(cluster, prometheus):
         for node in cluster.nodes:
             with Redis(node.port) as client:
                 for index in range(10):
-                    assert_equal(client.call(f"SET key{index} value"), "+OK")
-                    client.call(f"GET key{index * 2}")
-                assert client.call("LPUSH key0 value").startswith("-WRONGTYPE")
+                    assert_equal(client("SET", f"key{index}", "value"), b"OK")
+                    client("GET", f"key{index * 2}")
+                assert_error(client, "LPUSH key0 value", "WRONGTYPE")
             assert_equal(get(node.port, "/kv/key0"), "value")
         assert_equal(prometheus.alerts(), set())
         time.sleep(0.2)
@@ -225,14 +200,13 @@ def check_queries(prometheus):
             assert prometheus.query(query) or TLS_METRIC in query or '"5.."' in query, f"no data for {query}"
 
 
-def test_alerts(binary):
-    with Servers() as servers:
-        cluster = Cluster(servers, binary)
-        create = [binary, "database", "create", "shop", "--max-size", "1GiB", "--master", cluster.addresses[0]]
-        subprocess.run(create, check=True, capture_output=True)
-        backup = [binary, "backup", "--master", str(cluster.nodes[0].port)]
-        archiver = servers.spawn(free_port(), [*backup, "--follow", servers.directory / "repository"])
-        prometheus = Prometheus(servers, cluster.addresses)
+def test_alerts():
+    with Servers() as cluster:
+        cluster.start()
+        cluster.database("create", "shop", "--max-size", "1GiB")
+        backup = [BINARY, "backup", "--master", str(cluster.nodes[0].port)]
+        archiver = cluster.spawn(free_port(), [*backup, "--follow", cluster.directory / "repository"])
+        prometheus = Prometheus(cluster, cluster.addresses)
         # The rules may have run before the first scrape of the masters' leader.
         wait_until("no alert is pending", lambda: not prometheus.alerts())
         run_load(cluster, prometheus)
@@ -260,9 +234,8 @@ def test_alerts(binary):
 TESTS = {"rules": test_rules, "exporter": test_exporter, "alerts": test_alerts}
 
 if __name__ == "__main__":
-    if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(TESTS):
+    if not set(sys.argv[1:]) <= set(TESTS):
         sys.exit(__doc__)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    for test in sys.argv[2:] or TESTS:
-        TESTS[test](sys.argv[1])
+    for test in sys.argv[1:] or TESTS:
+        TESTS[test]()
         print(f"ok: {test}", flush=True)

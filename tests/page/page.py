@@ -1,5 +1,4 @@
-#!/usr/bin/env python3
-"""Tests the web UI in headless Chromium. Run it with `make test-web-ui`.
+"""Tests the web UI in headless Chromium. Run it with `make qualify SUITES=web-ui`.
 
 Each test gets new nodes, and runs twice: on a desktop without tokens, and on a phone with tokens.
 """
@@ -9,16 +8,14 @@ import functools
 import os
 import pathlib
 import shutil
-import tempfile
 
 from playwright.sync_api import sync_playwright
 
-import test_cluster
-import test_databases
-import test_keys
-import test_tools
-from console import DESKTOP, PHONE, Console
-from nodes import Cluster
+from tests.harness import Cluster
+
+from . import test_cluster, test_databases, test_keys, test_tools
+from .console import DESKTOP, PHONE, Console
+from .nodes import TOKENS
 
 TESTS = {
     name: test
@@ -28,10 +25,9 @@ TESTS = {
 }
 
 
-def run(test, binary, browser, device, with_tokens):
+def run(test, browser, device, with_tokens):
     with (
-        tempfile.TemporaryDirectory() as directory,
-        contextlib.closing(Cluster(binary, pathlib.Path(directory), with_tokens)) as cluster,
+        Cluster(TOKENS if with_tokens else None) as cluster,
         contextlib.closing(Console(browser, cluster, device)) as console,
     ):
         try:
@@ -44,7 +40,6 @@ def run(test, binary, browser, device, with_tokens):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("binary")
     parser.add_argument("screenshot_dir", nargs="?", type=pathlib.Path, help="where to save page.png")
     parser.add_argument("--only", default="", help="run only the tests whose name contains this text")
     args = parser.parse_args()
@@ -54,11 +49,11 @@ def main():
             for variant, device in [(f"{name} (desktop)", DESKTOP), (f"{name} (phone)", PHONE)]:
                 if args.only in variant:
                     # Tests of tokens need them on both devices.
-                    run(test, args.binary, browser, device, with_tokens=device is PHONE or name.endswith("_token"))
+                    run(test, browser, device, with_tokens=device is PHONE or name.endswith("_token"))
                     print(f"{variant}: ok", flush=True)
         if args.screenshot_dir:
             screenshot = functools.partial(test_cluster.take_screenshot, args.screenshot_dir / "page.png")
-            run(screenshot, args.binary, browser, DESKTOP, with_tokens=False)
+            run(screenshot, browser, DESKTOP, with_tokens=False)
         browser.close()
 
 

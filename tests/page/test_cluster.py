@@ -7,8 +7,16 @@ import time
 
 from playwright.sync_api import expect
 
-from console import HOSTILE
-from nodes import repeating
+from .console import HOSTILE
+from .nodes import repeating
+
+
+def start_two_groups(cluster):
+    """Starts a master and six workers. Group 0 spans three zones, but two workers of group 1 are in zone a."""
+    cluster.add("master")
+    for clone, zone in [(None, "a"), (None, "a"), (0, "b"), (0, "c"), (1, "a"), (1, "b")]:
+        clone_options = [] if clone is None else ["--clone", clone]
+        cluster.add("worker", "--master", cluster.port, "--zone", zone, *clone_options)
 
 
 def port_of(worker):
@@ -27,7 +35,7 @@ def brightness(page, style):
 
 
 def test_two_groups(cluster, console):
-    cluster.start_two_groups()
+    start_two_groups(cluster)
     page = console.open()
 
     # Only the group that cannot survive the loss of a zone has a warning.
@@ -52,7 +60,7 @@ def test_two_groups(cluster, console):
     assert contrast > 300 if console.device.get("color_scheme") == "dark" else contrast < -300
 
     # The clients of all nodes are listed, but a node can disconnect only its own.
-    local, remote = cluster.redis(name=HOSTILE), cluster.redis(name="remote", port=list(cluster.nodes)[-1])
+    local, remote = cluster.redis(name=HOSTILE), cluster.redis(name="remote", port=cluster.servers[-1].port)
     console.go("Clients")
     console.click("Disconnect", console.row("remote"))
     console.see("is not connected to this node")
@@ -65,7 +73,7 @@ def test_two_groups(cluster, console):
     # After a leader is killed, the page reports the failure and keeps working.
     status = cluster.status()
     leader = next(worker for worker in status["workers"] if worker["index"] == status["groups"][0]["leader"])
-    cluster.kill(port_of(leader))
+    cluster.node_at(port_of(leader)).kill()
     console.see("1 worker down")
     for view in ["Clients", "Slow log", "Hot spots"]:
         console.go(view)
@@ -84,7 +92,8 @@ def test_two_groups(cluster, console):
     # Without the master and the other group, a surviving worker does not pass off old news as the current state.
     workers = cluster.status()["workers"]
     survivor = next(worker for worker in workers if worker["group"] == 0 and worker["alive"])
-    cluster.kill(cluster.port, *(port_of(worker) for worker in workers if worker["group"] == 1))
+    for port in [cluster.port, *(port_of(worker) for worker in workers if worker["group"] == 1)]:
+        cluster.node_at(port).kill()
     console.see("The state of the cluster is unknown")
     page = console.open(port=port_of(survivor))
     console.see("workers in an unknown state, no master is reachable")
@@ -96,7 +105,7 @@ def test_two_groups(cluster, console):
 
 
 def test_outage(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     cluster.redis()("SET", "key", "before")
     page = console.open("keys")
     console.key("key").click()
@@ -114,10 +123,10 @@ def test_outage(cluster, console):
         page.locator(f"{panel}:not(.stale)").wait_for()
 
     # The node hangs, and then it dies.
-    cluster.nodes[cluster.port].send_signal(signal.SIGSTOP)
+    cluster.entry.child.send_signal(signal.SIGSTOP)
     console.see("The data below is from")
     console.see("The state of the cluster is unknown")
-    cluster.kill(cluster.port)
+    cluster.entry.kill()
     for view, panel in views.items():
         console.go(view)
         console.see("did not reply. The data below is from", f".notice:has(+ {panel}.stale)")
@@ -126,7 +135,7 @@ def test_outage(cluster, console):
     console.go("Keys")
     console.check_page()
 
-    cluster.start("server", port=cluster.port)
+    cluster.restart(cluster.entry)
     cluster.redis()("SET", "key", "after")
     expect(console.editor).to_have_value("after")
     console.see("All servers are up")
@@ -135,8 +144,8 @@ def test_outage(cluster, console):
 
 def take_screenshot(path, cluster, console):
     """Saves a picture of the overview, after enough varying load to fill the charts."""
-    cluster.start_three_servers()
-    ports = list(cluster.nodes)
+    cluster.found(3, zones="abc")
+    ports = [server.port for server in cluster.servers]
     numbers = [cluster.database("create", name)["number"] for name in ["shop", "jobs", "pages"]]
     for count in [3, 5, 6, 9, 11, 8, 7, 9, 10]:
         clients = [cluster.redis(numbers[index % 3], port=ports[index % 3]) for index in range(count)]

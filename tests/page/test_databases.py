@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import expect
 
-from nodes import repeating
+from .nodes import repeating
 
 
 def fill(redis, count):
@@ -13,7 +13,7 @@ def fill(redis, count):
 
 
 def test_sizes_and_limits(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     shop = cluster.redis(cluster.database("create", "shop", "--max-size", "1MiB")["number"])
     pages = cluster.redis(cluster.database("create", "pages", "--max-size", "1MiB", "--evict")["number"])
     fill(shop, 11)
@@ -47,7 +47,7 @@ def test_sizes_and_limits(cluster, console):
 
 
 def test_issued_token(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     cluster.redis(cluster.database("create", "secret")["number"])("SET", "secret", "x")
     shop = cluster.database("create", "shop")
     cluster.redis(shop["number"])("SET", "mine", "x")

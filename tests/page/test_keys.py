@@ -3,15 +3,15 @@ import pathlib
 
 from playwright.sync_api import expect
 
-from console import HOSTILE
-from nodes import DATABASE_TOKEN, READER_TOKEN
+from .console import HOSTILE
+from .nodes import DATABASE_TOKEN, READER_TOKEN
 
 CAT_IMAGE = pathlib.Path(__file__).parents[2] / "examples/cat.jpg"
 CONFLICT = "modified by another client"
 
 
 def test_strings(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis, page = cluster.redis(), console.open()
 
     # Search for, create and edit a key with the keyboard. Saving keeps the TTL.
@@ -97,7 +97,7 @@ def test_strings(cluster, console):
 
 
 def test_hostile_data(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis, page = cluster.redis(), console.open("keys")
 
     # Whatever its name, a key can be edited without changing the bytes that the user did not touch.
@@ -149,7 +149,7 @@ def test_hostile_data(cluster, console):
 
 
 def test_collections(cluster, console, node_args=()):
-    cluster.start("server", *node_args)
+    cluster.add("server", *node_args)
     redis, page = cluster.redis(db=1), console.open("keys")
     page.get_by_label("Database", exact=True).select_option("1")
 
@@ -227,7 +227,7 @@ def test_collections_without_scripts(cluster, console):
 
 
 def test_paging(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis = cluster.redis(db=1)
     redis("RPUSH", "a-list", *(f"item{number}" for number in range(20000)))
     redis("MSET", *(part for number in range(150) for part in [f"key{number:03}", "x"]))
@@ -247,7 +247,7 @@ def test_paging(cluster, console):
 
 
 def test_tree(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis = cluster.redis()
     # The jobs span two pages of /usage.
     for start in range(0, 34000, 2000):
@@ -284,7 +284,7 @@ def test_tree(cluster, console):
 
 
 def test_read_only_token(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis = cluster.redis()
     redis("HSET", "public/hash", "name", "Tom")
     redis("SET", "secret", "x")
@@ -306,7 +306,7 @@ def test_read_only_token(cluster, console):
 
 
 def test_database_token(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     other = cluster.redis(db=1, name="secret-client")
     other("SET", "secret", "x")
     other("EVAL", "for i = 1, 4e6 do end", 1, "secret")

@@ -7,14 +7,14 @@ import subprocess
 
 from playwright.sync_api import expect
 
-from console import HOSTILE
-from nodes import repeating
+from .console import HOSTILE
+from .nodes import repeating
 
 SLOW_FSYNC = pathlib.Path(__file__).parents[1] / "common/slow_fsync.c"
 
 
 def test_command_line(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     redis, page = cluster.redis(db=4), console.open("terminal")
     assert console.run("select 4") == "OK"
     expect(page.get_by_label("Database", exact=True)).to_have_value("4")
@@ -51,7 +51,7 @@ def test_finding_the_cause(cluster, console):
     """Among fifty light clients, one runs a slow script and another hammers a key. Then the disk becomes slow."""
     library, flag = cluster.directory / "slow_fsync.so", cluster.directory / "slow-fsync"
     subprocess.run(["cc", "-shared", "-fPIC", "-o", library, SLOW_FSYNC, "-ldl"], check=True)
-    cluster.start("server", env={**os.environ, "LD_PRELOAD": str(library), "SLOW_FSYNC_FLAG": str(flag)})
+    cluster.add("server", env={**os.environ, "LD_PRELOAD": str(library), "SLOW_FSYNC_FLAG": str(flag)})
 
     def client(name, *command, **options):
         return functools.partial(cluster.redis(db=1, name=name), *command, **options)
@@ -90,7 +90,7 @@ def test_finding_the_cause(cluster, console):
 
 
 def test_only_visible_views_poll(cluster, console):
-    cluster.start("server")
+    cluster.add("server")
     page = console.open()
     for view in ["Keys", "Hot spots", "Clients", "Slow log"]:
         console.go(view)

@@ -3,13 +3,13 @@ redis_py_tests.differences. Usage: redis_py_tests.py REDIS_PY_SOURCE_DIR"""
 
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from xml.etree import ElementTree
+
+from tests.harness import Processes, call, free_port, wait_until
 
 # The other files test the library itself, modules, or topologies that need containers.
 FILES = "cache commands connection connection_pool encoding lock monitor pipeline pubsub scripting".split()
@@ -31,17 +31,11 @@ def run_suite(address, directory):
 
 
 def run_on_redis(directory):
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        port = listener.getsockname()[1]
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", directory]
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as server:
-        try:
-            while subprocess.run(["redis-cli", "-p", str(port), "ping"], capture_output=True, check=False).returncode:
-                assert server.poll() is None, "Redis has exited"
-                time.sleep(0.1)
-            return run_suite(f"127.0.0.1:{port}", directory)
-        finally:
-            server.kill()
+    with Processes() as servers:
+        port = free_port()
+        servers.spawn(port, ["redis-server", "--port", port, "--bind", "127.0.0.1", "--save", "", "--dir", directory])
+        wait_until("Redis is ready", lambda: call(port, "PING"))
+        return run_suite(f"127.0.0.1:{port}", directory)
 
 
 def main():

@@ -1,4 +1,4 @@
-//! A short run of the fleet test. `make test-fleet` is the long one.
+//! A short run of the fleet test. `make qualify SUITES=fleet` is the long one.
 
 use std::process::Command;
 
@@ -11,10 +11,11 @@ fn run(steps: &str) {
     if !probe.is_ok_and(|output| output.status.success()) {
         return catstore_harness::skip("cannot create network namespaces");
     }
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/machines/fleet.py");
-    let output = Command::new(script)
+    let output = Command::new("python3")
+        .args(["-B", "-m", "tests.machines.fleet"])
+        .current_dir(env!("CARGO_MANIFEST_DIR"))
         .env("CATSTORE_CONFIG_DIR", "")
-        .arg(env!("CARGO_BIN_EXE_catstore"))
+        .env("CATSTORE_BIN", catstore_harness::binary())
         .args(steps.split(' '))
         .output()
         .unwrap();
@@ -22,16 +23,19 @@ fn run(steps: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn old_and_copied_disks_lose_nothing() {
     run("roll_back roll_back_unknown_to_the_worker copy_to_staging rename roll_back_all");
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn archiver_needs_only_one_server() {
     run("archive_through_a_follower");
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn status_keeps_its_promises() {
     run("cut_link fill_disk stop_dns cut_off");
 }

@@ -1,4 +1,4 @@
-"""A minimal Redis protocol client: single commands, and a closed-loop driver for many connections."""
+"""A closed-loop driver for many Redis connections."""
 
 import contextlib
 import select
@@ -15,34 +15,6 @@ def bulk(size):
     """Describes a string reply of `size` bytes in the form that `drive` expects."""
     prefix = b"$%d\r\n" % size
     return prefix, len(prefix) + size + 2
-
-
-def encode(*arguments):
-    """Encodes a command."""
-    words = [word if isinstance(word, bytes) else str(word).encode() for word in arguments]
-    return b"*%d\r\n" % len(words) + b"".join([b"$%d\r\n%b\r\n" % (len(word), word) for word in words])
-
-
-def call(port, *arguments):
-    """Sends one command on a new connection and returns the reply. An error reply raises `Failure`."""
-    with socket.create_connection(("127.0.0.1", port), TIMEOUT_SECONDS) as connection:
-        connection.sendall(encode(*arguments))
-        with connection.makefile("rb") as stream:
-            return _read_reply(stream)
-
-
-def _read_reply(stream):
-    line = stream.readline()
-    kind, text = line[:1], line[1:-2]
-    if kind == b"+":
-        return text
-    if kind == b":":
-        return int(text)
-    if kind == b"$":
-        return None if text == b"-1" else stream.read(int(text) + 2)[:-2]
-    if kind == b"*":
-        return [_read_reply(stream) for _ in range(int(text))]
-    raise Failure(f"unexpected reply {line!r}")
 
 
 def drive(port, scripts):

@@ -3,54 +3,27 @@
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-# The deadline of a wait, in seconds. It only catches hangs, so that a busy machine does not reach it.
-WAIT_TIMEOUT = 300
-
-
-def sh(*command, **options):
-    """Runs a command that must succeed, and returns its standard output."""
-    result = subprocess.run([str(word) for word in command], capture_output=True, text=True, timeout=120, **options)
-    if result.returncode != 0:
-        raise OSError(f"{' '.join(map(str, command))}: {result.stdout}{result.stderr}")
-    return result.stdout
-
-
-def wait_until(description, condition, timeout=WAIT_TIMEOUT):
-    """Polls until `condition` returns a true value, and returns that value. An `OSError` counts as false."""
-    deadline, error = time.monotonic() + timeout, None
-    pause = 0.05
-    while time.monotonic() < deadline:
-        try:
-            if result := condition():
-                return result
-        except OSError as raised:
-            error = raised
-        # A poll may cost a server several TLS handshakes, which would keep a starved one from recovering.
-        time.sleep(pause)
-        pause = min(1.05 * pause, 1)
-    raise TimeoutError(f"timed out waiting until {description}") from error
+from .cluster import BINARY
+from .processes import Process, run, wait_until
 
 
 def isolate():
     """Runs this program again as PID 1 of new namespaces, so that everything it starts is removed when it exits."""
     if os.getpid() != 1:
         unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "--net"]
-        os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
+        os.execvp("unshare", [*unshare, sys.executable, *sys.orig_argv[1:]])
     for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
         del os.environ[name]
-    sh("mount", "-t", "tmpfs", "none", "/run")
+    run("mount", "-t", "tmpfs", "none", "/run")
     Path("/run/hosts").write_text("127.0.0.1 localhost\n")
     Path("/run/resolv.conf").write_text("nameserver 127.0.0.1\n")
     for name in ["hosts", "resolv.conf"]:
-        sh("mount", "--bind", f"/run/{name}", f"/etc/{name}")
-    sh("ip", "-batch", "-", input="link set lo up\nlink add switch up type bridge\naddress add 10.9.0.1/16 dev switch")
+        run("mount", "--bind", f"/run/{name}", f"/etc/{name}")
+    run("ip", "-batch", "-", input="link set lo up\nlink add switch up type bridge\naddress add 10.9.0.1/16 dev switch")
 
 
 class Machine:
@@ -64,11 +37,11 @@ class Machine:
         self.namespace, self.ip = f"m{Machine.count}", f"10.9.{Machine.count // 250}.{Machine.count % 250 + 1}"
         self.log = home / "log"
         home.mkdir()
-        sh("ip", "netns", "add", self.namespace)
+        run("ip", "netns", "add", self.namespace)
         link = ["link", "add", self.namespace, "master", "switch", "up", "type", "veth"]
-        sh("ip", *link, "peer", "name", "eth0", "netns", self.namespace)
+        run("ip", *link, "peer", "name", "eth0", "netns", self.namespace)
         setup = f"address add {self.ip}/16 dev eth0\nlink set eth0 up\nlink set lo up"
-        sh("ip", "-n", self.namespace, "-batch", "-", input=setup)
+        run("ip", "-n", self.namespace, "-batch", "-", input=setup)
 
     def publish(self):
         """Makes the name of this machine resolve to its address."""
@@ -79,10 +52,10 @@ class Machine:
             hosts.write("".join([*others, f"{self.ip:15} {self.name}\n"]))
 
     def start(self, *command, env=None):
-        with open(self.log, "ab") as log:
-            command = ["ip", "netns", "exec", self.namespace, *map(str, command)]
-            env = {"PATH": os.environ["PATH"], "HOME": str(self.home), **(env or {})}
-            self.processes.append(subprocess.Popen(command, cwd=self.home, env=env, stdout=log, stderr=log))
+        """Starts a command on this machine, and returns its `Popen`."""
+        env = {"PATH": os.environ["PATH"], "HOME": str(self.home), **(env or {})}
+        command = ["ip", "netns", "exec", self.namespace, *command]
+        self.processes.append(Process(command, self.log, cwd=self.home, env=env).child)
         return self.processes[-1]
 
     def wait_ready(self):
@@ -99,10 +72,10 @@ class Machine:
 
     def disconnect(self):
         """Drops all packets, as a machine that has lost power does."""
-        sh("ip", "link", "set", self.namespace, "nomaster")
+        run("ip", "link", "set", self.namespace, "nomaster")
 
     def connect(self):
-        sh("ip", "link", "set", self.namespace, "master", "switch")
+        run("ip", "link", "set", self.namespace, "master", "switch")
 
 
 class Site(contextlib.AbstractContextManager):
@@ -127,5 +100,5 @@ class Site(contextlib.AbstractContextManager):
         self._directory.cleanup()
 
 
-def status(binary, env):
-    return json.loads(sh(binary, "status", "--json", env=env))
+def status(env):
+    return json.loads(run(BINARY, "status", "--json", env=env))
