@@ -10,6 +10,16 @@ const PATCHES: &str = "patches/leveldb";
 const ENV_SOURCE: &str = "src/store/leveldb/env.cc";
 
 fn main() {
+    // The tests check expensive invariants, although their quickest profile has no debug assertions.
+    println!("cargo::rustc-check-cfg=cfg(expensive_checks)");
+    let is_debug_profile = env::var("PROFILE").is_ok_and(|profile| profile == "debug");
+    if is_debug_profile || env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
+        println!("cargo::rustc-cfg=expensive_checks");
+    }
+    compile_patched_leveldb();
+}
+
+fn compile_patched_leveldb() {
     println!("cargo::rerun-if-changed={PATCHES}");
     println!("cargo::rerun-if-changed={ENV_SOURCE}");
 

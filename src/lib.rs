@@ -6,10 +6,8 @@
 //!
 //! # Cargo features
 //!
-//! - `s3` (default): backs up to S3, and restores from it.
 //! - `jemalloc`: uses jemalloc in the binary, which reduces memory fragmentation.
-//! - `internals`: exposes the modules to the simulator, the fuzz targets and the integration tests, and checks expensive
-//!   invariants.
+//! - `internals` (default): exposes the modules to the simulator, the fuzz targets and the integration tests.
 
 // The pattern `..DATABASE_COUNT` leaves out `u8::MAX` on purpose.
 #![allow(non_contiguous_range_endpoints)]

@@ -345,7 +345,7 @@ pub struct Topology {
 impl Topology {
     /// Applies a command. A rejected command leaves the topology unchanged.
     pub fn apply(&mut self, command: &TopologyCommand) -> TopologyReply {
-        let before = cfg!(feature = "internals").then(|| self.clone());
+        let before = cfg!(expensive_checks).then(|| self.clone());
         let reply = match command {
             TopologyCommand::RegisterWorker { request, alive, health } => {
                 self.register_worker(request, alive, health)

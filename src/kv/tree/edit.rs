@@ -87,7 +87,7 @@ impl Tree {
         }
         let old = std::mem::take(&mut self.root);
         let (root, removed) = self.cut(store, (&old, self.len), ranks.clone(), Edges::BOTH)?;
-        if cfg!(feature = "internals") {
+        if cfg!(expensive_checks) {
             assert_eq!(removed.count, ranks.end - ranks.start, "a cut removes other elements than it should");
         }
         let edges = Edges { first: ranks.start == 0, last: ranks.end == self.len };
@@ -175,7 +175,7 @@ impl Tree {
         page: Page,
         inserted_at: Option<End>,
     ) -> Result<Page, Failure> {
-        if cfg!(feature = "internals") {
+        if cfg!(expensive_checks) {
             assert_eq!(page.total().ok(), Some(child.total), "a cell miscounts its child");
         }
         // Halving a branch must leave two children on each side, or the tree would degenerate.
@@ -237,7 +237,7 @@ impl Tree {
                 let loaded = self.load(store, page, &child)?;
                 let (rest, cut) =
                     self.cut(store, (&loaded, child.total.count), within, edges.of_cell(page, end))?;
-                if cfg!(feature = "internals") {
+                if cfg!(expensive_checks) {
                     assert_eq!(rest.total().ok(), Some(child.total - cut), "a cell miscounts its child");
                 }
                 self.set_page(child.page, Some(rest));

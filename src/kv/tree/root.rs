@@ -56,7 +56,7 @@ impl Tree {
             root = self.add_levels(root, end)?;
             root = self.remove_levels(store, root)?;
         }
-        if cfg!(feature = "internals") {
+        if cfg!(expensive_checks) {
             let count = root.total().ok().map(|total| total.count);
             assert_eq!(count, Some(self.len), "the root miscounts the tree");
         }

@@ -3,7 +3,6 @@
 
 mod cache;
 mod directory;
-#[cfg(feature = "s3")]
 mod s3;
 
 use crate::encoding::text::sanitize;
@@ -32,7 +31,6 @@ pub(super) const STOP_GRACE: Duration = Duration::from_secs(15);
 
 enum Store {
     Directory(LocalFileSystem, PathBuf),
-    #[cfg(feature = "s3")]
     Bucket(Box<s3::Bucket>),
 }
 
@@ -75,12 +73,9 @@ impl Objects {
             Error::new(ErrorCode::Usage, format!("cannot use {name}: {reason}"))
         };
         let store = match name.split_once("://") {
-            #[cfg(feature = "s3")]
             Some(("s3", path)) => {
                 Store::Bucket(Box::new(s3::Bucket::open(path).map_err(|error| unusable(&error))?))
             }
-            #[cfg(not(feature = "s3"))]
-            Some(("s3", _)) => return Err(unusable(&"this build lacks S3; use the one from `make install`")),
             Some(_) => return Err(unusable(&"a repository is a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::create_dir_all(location).map_err(|error| unusable(&error))?;
@@ -103,17 +98,14 @@ impl Objects {
     pub(super) fn directory(&self) -> Option<&Path> {
         match &self.store {
             Store::Directory(_, root) => Some(root),
-            #[cfg(feature = "s3")]
             Store::Bucket(_) => None,
         }
     }
 
     /// Makes all requests to a bucket fail once `stop` has been set for `STOP_GRACE`.
-    #[cfg_attr(not(feature = "s3"), expect(unused_variables))]
     pub fn stopped_by(mut self, stop: &Arc<AtomicBool>) -> Objects {
         match &mut self.store {
             Store::Directory(..) => {}
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => bucket.patience.stop = Arc::clone(stop),
         }
         self
@@ -128,7 +120,6 @@ impl Objects {
     pub(super) fn trouble(&self) -> Option<String> {
         match &self.store {
             Store::Directory(..) => None,
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => bucket.patience.trouble(),
         }
     }
@@ -141,7 +132,6 @@ impl Objects {
                 let written = self.runtime.block_on(files.put(&path.into(), bytes.into()));
                 written.map(drop).map_err(|error| self.directory_error("write to", &error))
             }
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => self.runtime.block_on(bucket.put(path, bytes)),
         }
     }
@@ -179,7 +169,6 @@ impl Objects {
                 Err(object_store::Error::NotFound { .. }) => Err(missing(path)),
                 Err(error) => Err(self.directory_error("read", &error)),
             },
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => bucket.get(path).await,
         }
     }
@@ -234,7 +223,6 @@ impl Objects {
             Store::Directory(_, root) => {
                 directory::list(root, visit).map_err(|error| self.directory_error("list", &error))
             }
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => self.runtime.block_on(bucket.list(visit)),
         }
     }
@@ -244,7 +232,6 @@ impl Objects {
             Store::Directory(_, root) => {
                 directory::delete(root, &paths).map_err(|error| self.directory_error("delete from", &error))
             }
-            #[cfg(feature = "s3")]
             Store::Bucket(bucket) => self.runtime.block_on(bucket.delete(&paths)),
         }
     }
