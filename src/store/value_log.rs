@@ -732,6 +732,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "make test-all"]
     fn values_survive_gc_and_injected_bugs_are_detected() {
         let relocated_count: u64 = (0..400)
             .map(|seed| simulate(seed, Bug::None).unwrap_or_else(|reason| panic!("seed {seed}: {reason}")))

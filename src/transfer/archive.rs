@@ -739,6 +739,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "make test-all"]
     fn bit_flips_are_detected_at_any_offset() {
         let intact = archive(&sample_entries());
         for bit in (0..8 * intact.len()).step_by(13) {

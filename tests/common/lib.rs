@@ -5,7 +5,8 @@
 //! process: it is killed on drop, and fails the test if it logged a panic. Most tests start from a [`Cluster`] of one
 //! server, or a [`Fleet`] of three. A [`SplitCluster`] is for the behavior of separate masters and workers.
 //!
-//! Use [`wait_until`] rather than sleeping for a fixed time, and [`heavy_test`] in a test that keeps a CPU busy.
+//! Use [`wait_until`] rather than sleeping for a fixed time, and [`heavy_test`] in a test that keeps a CPU busy. A test
+//! that is slow, or needs root or another program, gets `#[ignore = "make test-all"]`.
 
 // Helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
@@ -90,7 +91,7 @@ pub fn wait_up_to<T>(limit: Duration, description: &str, mut probe: impl FnMut()
     }
 }
 
-/// Reports that the current test, or a part of it, cannot run on this machine. `make test` and `make qualify` list such
+/// Reports that the current test, or a part of it, cannot run on this machine. `make test-all` and `make qualify` list such
 /// tests, from the file that `CATSTORE_SKIPPED_TESTS` names. Panics if `CI` is set.
 pub fn skip(reason: &str) {
     let reason = reason.lines().next().unwrap_or_default();
@@ -117,10 +118,15 @@ pub fn allows_clients(count: u64) -> bool {
     is_allowed
 }
 
+/// Returns whether `program` is on the `PATH`.
+pub fn is_installed(program: &str) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
+}
+
 /// Returns whether `program` is installed. If not, [skips](skip) the test.
 pub fn has_program(program: &str) -> bool {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let is_installed = std::env::split_paths(&path).any(|dir| dir.join(program).is_file());
+    let is_installed = is_installed(program);
     if !is_installed {
         skip(&format!("{program} is missing; `scripts/setup test` installs it"));
     }

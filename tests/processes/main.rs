@@ -2,7 +2,7 @@
 //! them.
 //!
 //! The modules form one test binary, so that it is linked only once and all tests share one thread pool. To
-//! run a single module: `make test ONLY=replica_failures`.
+//! run a single module: `make test-all ONLY=replica_failures`.
 
 // Helper functions may panic too.
 #![allow(clippy::unwrap_used)]

@@ -125,11 +125,13 @@ fn advance(servers: &mut [Server], index: usize, peers: &[String], is_silent: bo
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn servers_form_exactly_one_cluster() {
     on_all_cores(0..20_000, |seed| simulate(seed, Bug::None).unwrap());
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn treating_silence_as_empty_is_detected() {
     let failure = (0..20_000).find_map(|seed| simulate(seed, Bug::SilenceIsEmpty).err());
     assert!(failure.is_some_and(|failure| failure.contains("two clusters")));

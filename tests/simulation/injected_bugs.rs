@@ -176,7 +176,7 @@ const BUGS: [(Bug, &str); 53] = [
 const MAX_SEEDS: usize = 1000;
 
 #[test]
-#[ignore = "takes minutes; use `make test-injected-bugs`"]
+#[ignore = "takes minutes; use `make qualify SUITES=injected-bugs`"]
 fn every_injected_bug_is_detected() {
     runner::on_all_cores(0..BUGS.len() as u64, |number| {
         let (bug, profile_name) = BUGS[number as usize];

@@ -5,9 +5,9 @@
 //! replayed.
 //!
 //! ```text
-//! make simulate SEEDS=10000                    # many new seeds
-//! make simulate SEED=1234                      # replay one seed
-//! make test-injected-bugs BUG=ExpireImported   # one injected bug
+//! make qualify SUITES=simulate SEEDS=10000                    # many new seeds
+//! make qualify SUITES=simulate SEED=1234                      # replay one seed
+//! make qualify SUITES=injected-bugs BUG=ExpireImported   # one injected bug
 //! ```
 //!
 //! - `system` holds the event queue. An event is a closure that receives the `world`.

@@ -163,7 +163,7 @@ fn run_on_this_thread(seed: u64, bug: Bug) -> Outcome {
 fn run_and_record(seed: u64) -> Outcome {
     fs::create_dir_all(records()).expect("the directory can be created");
     let path = records().join(format!("{seed}-{}.txt", since_epoch().as_millis()));
-    let header = format!("make simulate SEED={seed}\nrevision {}\n", *REVISION);
+    let header = format!("make qualify SUITES=simulate SEED={seed}\nrevision {}\n", *REVISION);
     fs::write(&path, format!("{header}the seed has not finished\n")).expect("the record can be written");
     let outcome = run_seed(seed, Bug::None);
     let recorded = match &outcome.failure {
@@ -204,7 +204,14 @@ fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name} must be a number")))
 }
 
+/// The seeds have three different profiles, and one of them migrates slots.
 #[test]
+fn a_few_seeds_pass() {
+    on_all_cores(100..103, |seed| assert_eq!(run_and_record(seed).failure, None, "seed {seed}"));
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn invariants_hold_under_random_faults() {
     let first = env_number("SEED").unwrap_or(since_epoch().as_nanos() as u64 % 1_000_000_000);
     let seeds = env_number("SEEDS").unwrap_or(if env_number("SEED").is_some() { 1 } else { 24 });
@@ -227,7 +234,7 @@ fn invariants_hold_under_random_faults() {
     if let Some((seed, reason)) = failed.first() {
         let records = records();
         panic!(
-            "seed {seed} failed: {reason}\nreplay it with `make simulate SEED={seed}`; it is recorded in {records:?}"
+            "seed {seed} failed: {reason}\nreplay it with `make qualify SUITES=simulate SEED={seed}`; it is recorded in {records:?}"
         );
     }
     let missing: Vec<&str> =
@@ -244,6 +251,7 @@ fn print_trace() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn seed_has_the_same_trace_alone_and_after_other_seeds() {
     let mut scripts = 0;
     for seed in 0..4 {

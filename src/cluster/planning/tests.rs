@@ -329,6 +329,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 32, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "make test-all"]
     fn slots_balance_after_adds_and_drains(steps in prop::collection::vec((0..3u8, 0..8u32), 1..12)) {
         let mut cluster = TestCluster::new(1);
         for (action, group) in steps {

@@ -317,6 +317,7 @@ proptest! {
 
     /// The slots move from 0 to 1, back to 0 and on to 2. The watcher resumes from its last event at every step.
     #[test]
+    #[ignore = "make test-all"]
     fn changes_arrive_once_and_in_order_regardless_of_read_order(
         reads in prop::collection::vec((0..3usize, 1..4usize), 0..60),
     ) {

@@ -50,6 +50,7 @@ fn reads_check_the_time_before_each_seek() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn positions_in_a_large_collection_take_few_rows() {
     let mut group = Group::new();
     for first in (0..50_000).step_by(10_000) {

@@ -130,6 +130,7 @@ proptest! {
 
     /// Names with tails, and values with chunks.
     #[test]
+    #[ignore = "make test-all"]
     fn large_elements_are_read_back_and_leave_no_rows(
         steps in prop::collection::vec((0..9u8, 0..5usize, 0..4usize), 1..40),
     ) {
@@ -358,8 +359,9 @@ fn collections_migrate_with_their_garbage() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn fields_expire_as_in_a_model() {
-    // `make test-random` continues with other seeds.
+    // `make qualify SUITES=random` continues with other seeds.
     let first: u64 = std::env::var("CATSTORE_TEST_SEED").map_or(0, |seed| seed.parse().unwrap());
     for seed in first..first + 9 {
         let mut random = crate::store::doubles::SeededRng::new(seed);

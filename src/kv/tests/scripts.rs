@@ -386,6 +386,7 @@ fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_slow_script_is_stopped() {
     let setup = "local a = ('0'):rep(8e6) local b, x = a .. '1'";
     let straight = |statement: &str| format!("{setup} {}", statement.repeat(9000));
@@ -424,6 +425,7 @@ fn every_slow_script_is_stopped() {
 /// A C function has no checkpoints, so no library function may call one in a loop, whether as a metamethod or as a
 /// callback.
 #[test]
+#[ignore = "make test-all"]
 fn slow_metamethods_and_callbacks_are_stopped() {
     let setup = "local slow = table.maxn \
         local t = setmetatable({}, {__tostring = slow, __index = slow, __concat = slow, __lt = slow}) \
@@ -441,6 +443,7 @@ fn slow_metamethods_and_callbacks_are_stopped() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_large_allocation_is_stopped() {
     let tree = "local t = {('x'):rep(1e6)} for i = 1, 14 do t = {t, t, t} end";
     assert_aborted(
@@ -484,6 +487,7 @@ fn the_scripts_of_a_transaction_share_one_time_limit() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn the_keys_calls_of_a_script_share_one_matching_limit() {
     let keys = |count| {
         format!(

@@ -105,6 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
 
     #[test]
+    #[ignore = "make test-all"]
     fn tree_without_keys_behaves_like_a_vector(steps in steps()) {
         let mut rows = Rows::default();
         let mut model = Vec::new();
@@ -144,6 +145,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "make test-all"]
     fn tree_with_keys_behaves_like_a_map(steps in steps()) {
         let mut rows = Rows::default();
         let mut model = BTreeMap::<Blob, Blob>::new();
@@ -234,6 +236,7 @@ fn numbered(count: u64, sizes: Sizes) -> Rows {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn lookups_and_range_removals_read_few_pages() {
     let mut rows = numbered(200_000, Sizes::default());
     let mut tree = rows.open(Sizes::default());

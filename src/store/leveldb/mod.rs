@@ -896,6 +896,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "make test-all"]
     fn filter_is_rebuilt_on_open() {
         let dir = tempfile::tempdir().unwrap();
         let rows = 0..3 * FILTER_LOAD_BATCH;

@@ -273,6 +273,7 @@ fn torn_tail_is_discarded_and_overwritten() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn corruption_is_reported_unless_it_could_be_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut detected = 0;
@@ -437,6 +438,12 @@ fn survives_crashes(seed: u64, ignores_syncs: bool) -> bool {
 }
 
 #[test]
+fn acknowledged_writes_survive_a_few_crashes() {
+    assert_eq!((1000..1020).find(|seed| !survives_crashes(*seed, false)), None, "this seed loses data");
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn acknowledged_writes_survive_crashes_including_during_recovery() {
     assert_eq!((0..500).find(|seed| !survives_crashes(*seed, false)), None, "this seed loses data");
     let found = (0..300).filter(|seed| !survives_crashes(*seed, true)).count();
@@ -458,6 +465,7 @@ fn loses_entries_silently(seed: u64) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn corruption_is_not_mistaken_for_a_torn_write() {
     assert_eq!((0..2000).find(|seed| loses_entries_silently(*seed)), None);
     super::injected_bugs::ALWAYS_TORN.set(true);

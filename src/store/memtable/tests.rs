@@ -94,12 +94,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
+    #[ignore = "make test-all"]
     fn views_match_a_model(seed: u64, limit in 0..40_000usize, spawn in 0..3usize) {
         let spawn = [BACKGROUND, |work| work(), drop][spawn];
         check_against_model(disk().open().1.live(), limit, spawn, seed);
     }
 
     #[test]
+    #[ignore = "make test-all"]
     fn views_of_leveldb_match_a_model_during_drains(seed: u64, limit in 0..20_000usize) {
         let dir = tempfile::tempdir().unwrap();
         check_against_model(create(dir.path(), &WriteBatch::default()).1.live(), limit, BACKGROUND, seed);

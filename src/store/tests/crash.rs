@@ -78,6 +78,7 @@ fn recovers_a_prefix(disk: &SimDisk, flushed: u64) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn replaying_write_ahead_logs_after_a_power_loss_leaves_gaps() {
     let mut gaps = 0;
     for seed in 0..200 {
@@ -210,6 +211,12 @@ fn survives_crashes(seed: u64, replay_wal: bool) -> bool {
 }
 
 #[test]
+fn acknowledged_writes_survive_a_few_crashes() {
+    assert_eq!((1000..1020).find(|seed| !survives_crashes(*seed, false)), None, "this seed loses data");
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn acknowledged_writes_survive_crashes_and_the_injected_bug_is_detected() {
     assert_eq!(
         (0..1000).find(|seed| !survives_crashes(*seed, false)),

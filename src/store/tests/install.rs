@@ -393,6 +393,14 @@ fn expected_membership(index: u64) -> (ConfState, u64) {
 }
 
 #[test]
+fn follower_survives_a_few_crashes() {
+    for seed in 1000..1020 {
+        survives_crashes(seed, Bug::None).unwrap_or_else(|reason| panic!("seed {seed}: {reason}"));
+    }
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn follower_survives_random_crashes_and_the_injected_bug_is_detected() {
     let mut installs = 0;
     for seed in 0..1000 {

@@ -138,6 +138,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 6, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "make test-all"]
     fn old_views_match_a_model(seed: u64) {
         let dir = tempfile::tempdir().unwrap();
         let mut rng = SeededRng::new(seed);

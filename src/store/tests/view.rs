@@ -215,6 +215,7 @@ fn crash_during_a_build_discards_the_generation() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn install_is_atomic_under_faults() {
     let mut outcomes = BTreeMap::new();
     for seed in 0..200 {
@@ -243,6 +244,7 @@ fn install_is_atomic_under_faults() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn digest_depends_only_on_the_rows() {
     let disk = |seed| SimDisk::new(seed, ConfState::default(), &WriteBatch::default());
     let first = disk(1);

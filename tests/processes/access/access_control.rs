@@ -19,6 +19,7 @@ const MUTATING_REQUESTS: [(&str, &str); 10] = [
 ];
 
 #[test]
+#[ignore = "make test-all"]
 fn requests_without_a_valid_token_are_rejected() {
     let env = TestEnv::new();
     let path = env.path("token");
@@ -75,6 +76,7 @@ fn requests_without_a_valid_token_are_rejected() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cross_origin_and_prefetch_writes_are_forbidden() {
     let cluster = Cluster::start();
     fs::write(cluster.env.path("cwd/cat.jpg"), "a picture").unwrap();

@@ -3,6 +3,7 @@
 use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
 
 #[test]
+#[ignore = "make test-all"]
 fn the_log_says_who_did_what_and_from_where() {
     let cluster = TenantCluster::start(1);
     let mut redis = WRITER.connect(cluster.gateway());

@@ -42,6 +42,7 @@ fn stray_word_in_the_token_file_is_not_a_token() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn failed_logins_are_logged_without_the_secret_and_rate_limited() {
     let env = TestEnv::new();
     fs::write(env.path("cwd/tokens"), ADMIN).unwrap();

@@ -35,6 +35,7 @@ fn fails_with(redis: &mut Redis, command: &str, prefix: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_http_endpoint_enforces_its_role() {
     let cluster = start_cluster();
     let server = &cluster.server;
@@ -156,6 +157,7 @@ const LUA: &str =
     "if\tredis.call('get',KEYS[1])==ARGV[1]\tthen\treturn\tredis.call('del',KEYS[1])\telse\treturn\t0\tend";
 
 #[test]
+#[ignore = "make test-all"]
 fn every_redis_command_enforces_its_role() {
     let cluster = start_cluster();
     let node = cluster.gateway();

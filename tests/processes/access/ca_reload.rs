@@ -6,6 +6,7 @@ use std::fs;
 const TLS: [&str; 6] = ["--tls-cert", "cat.pem", "--tls-key", "cat.key", "--ca", "catstore-ca.pem"];
 
 #[test]
+#[ignore = "make test-all"]
 fn new_ca_file_is_ignored_until_the_certificate_matches() {
     let env = TestEnv::new();
     let path = |name: &str| env.path("cwd").join(name);

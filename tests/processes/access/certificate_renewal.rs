@@ -15,6 +15,7 @@ fn has_shared_names(env: &TestEnv, file: &str) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn shared_names_stay_until_they_are_dropped() {
     if !catstore_harness::has_program("openssl") {
         return;
@@ -35,6 +36,7 @@ fn shared_names_stay_until_they_are_dropped() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn new_ca_needs_a_flag() {
     if !catstore_harness::has_program("openssl") {
         return;

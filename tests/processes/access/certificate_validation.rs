@@ -28,6 +28,7 @@ fn env_with_certificate() -> TestEnv {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn invalid_certificate_does_not_replace_a_valid_one() {
     if !catstore_harness::has_program("openssl") {
         return;
@@ -58,6 +59,7 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unusable_certificate_is_reported_with_the_reason() {
     if !catstore_harness::has_program("openssl") {
         return;

@@ -46,6 +46,7 @@ const REQUESTS: [(&str, &str); 15] = [
 ];
 
 #[test]
+#[ignore = "make test-all"]
 fn forged_requests_are_rejected_with_and_without_a_token() {
     for args in [&[][..], &["--token-file", "tokens"]] {
         let env = TestEnv::new();
@@ -96,6 +97,7 @@ fn dns_rebinding_cannot_read_admin_endpoints() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn http_requests_are_never_executed_as_redis_commands() {
     let cluster = Cluster::start();
     cluster.server.put("/key", "happy");
@@ -131,6 +133,7 @@ fn http_requests_are_never_executed_as_redis_commands() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn other_sites_cannot_embed_values() {
     let cluster = Cluster::start();
     cluster.server.put("small", "happy");
@@ -146,6 +149,7 @@ fn other_sites_cannot_embed_values() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn other_sites_cannot_tell_whether_a_key_exists() {
     const LANGUAGE: (&str, &str) = ("Accept-Language", "en");
     const HTML: (&str, &str) = ("Accept", "text/html,*/*");

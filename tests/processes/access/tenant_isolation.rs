@@ -42,6 +42,7 @@ fn start_uploads(token: Token, node: &Node, count: usize) -> usize {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unfinished_uploads_count_only_against_their_tenant() {
     let mut cluster = TenantCluster::start(3);
     assert_eq!(start_uploads(PREFIX_WRITER, cluster.gateway(), 1100), 1024);
@@ -81,6 +82,7 @@ fn upload_is_invisible_to_other_tenants() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     let cluster = TenantCluster::start(1);
     let gateway = cluster.gateway();
@@ -123,6 +125,7 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn request_ids_count_only_against_their_tenant() {
     const LIMIT: usize = 65_536;
     let _turn = catstore_harness::heavy_test();
@@ -140,6 +143,7 @@ fn request_ids_count_only_against_their_tenant() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn list_backlog_does_not_delay_other_tenants() {
     const BACKLOG: usize = 400;
     let cluster = TenantCluster::start(1);

@@ -41,6 +41,7 @@ fn shell(env: &TestEnv, node: &Node, line: &str) -> CmdOutput {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn http_and_redis_require_tls() {
     if !catstore_harness::has_program("redis-cli") {
         return;
@@ -82,6 +83,7 @@ fn http_and_redis_require_tls() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn abandoned_handshake_is_skipped() {
     let env = TestEnv::new();
     let master = &start_cluster(&env, 0)[0];
@@ -97,6 +99,7 @@ fn abandoned_handshake_is_skipped() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn invalid_certificate_is_rejected_with_a_descriptive_error() {
     let env = TestEnv::new();
     let master = &start_cluster(&env, 0)[0];
@@ -122,6 +125,7 @@ fn invalid_certificate_is_rejected_with_a_descriptive_error() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn tokens_certificates_and_ca_rotate_under_load() {
     const NEW: &str = "new-token-0123456789";
     let _turn = catstore_harness::heavy_test();

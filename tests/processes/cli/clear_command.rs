@@ -5,6 +5,7 @@ use catstore_harness::{Cluster, Rng, fill, list_files, listed_keys, wait_until};
 use std::time::{Duration, Instant};
 
 #[test]
+#[ignore = "make test-all"]
 fn clear_is_fast_and_durable_and_reclaims_space() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::new(7);

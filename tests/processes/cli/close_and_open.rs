@@ -5,6 +5,7 @@ use catstore_harness::writers::{Load, Writer};
 use catstore_harness::{Rng, SplitCluster, copy_dir, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn closed_worker_rejects_requests_and_can_be_copied() {
     let mut cluster = SplitCluster::start();
     let mut rng = Rng::from_env();

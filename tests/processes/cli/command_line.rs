@@ -21,6 +21,7 @@ fn assert_failure(output: CmdOutput, code: i32) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn client_commands_have_stable_output_and_exit_codes() {
     let cluster = Cluster::start();
     check_key_commands(&cluster);
@@ -144,6 +145,7 @@ fn check_terminal_output(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn usage_and_connection_errors_have_distinct_exit_codes() {
     let env = TestEnv::new();
     let port = free_port().to_string();
@@ -180,6 +182,7 @@ fn usage_and_connection_errors_have_distinct_exit_codes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn demo_prints_working_commands_and_cleans_up() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
@@ -211,6 +214,7 @@ fn demo_prints_working_commands_and_cleans_up() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn bench_reports_latencies_and_removes_its_keys() {
     let cluster = Cluster::start();
     cluster.server.put("A", "happy");
@@ -242,6 +246,7 @@ fn bench_reports_latencies_and_removes_its_keys() {
 
 /// A producer such as a database dump may pause for longer than the node's request body timeout.
 #[test]
+#[ignore = "make test-all"]
 fn put_from_a_pipe_tolerates_long_pauses() {
     let cluster = Cluster::start();
     let dump = catstore_harness::Rng::new(7).bytes(3_000_000);

@@ -40,6 +40,7 @@ fn spawn(cluster: &Cluster, line: &str) -> Background {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn database_is_created_changed_and_dropped() {
     let mut cluster = Cluster::start();
     run(&cluster, "put taken x --db 16", 0);
@@ -126,6 +127,7 @@ fn concurrent_and_repeated_requests_create_each_database_once() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn changes_are_pending_while_the_group_is_down() {
     let cluster = Cluster::start();
     let mut other = cluster.env.join(&cluster.server, &["--group", "b"]);
@@ -150,6 +152,7 @@ fn changes_are_pending_while_the_group_is_down() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn settings_can_still_be_changed_after_a_recovery_and_in_a_copy() {
     let check = |env: &TestEnv, node: &Node, shop: &serde_json::Value| {
         env.run_at(node, &words("database set shop --name store")).assert_exit(0);
@@ -186,6 +189,7 @@ fn settings_can_still_be_changed_after_a_recovery_and_in_a_copy() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn backups_carry_the_settings_into_a_new_cluster_only() {
     let old = Cluster::start();
     let [archive, repository] =
@@ -230,6 +234,7 @@ fn backups_carry_the_settings_into_a_new_cluster_only() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn keys_are_not_copied_into_a_cache_unasked() {
     let cluster = Cluster::start();
     run(&cluster, "database create pages --max-size 1MiB --evict", 0);
@@ -247,6 +252,7 @@ fn keys_are_not_copied_into_a_cache_unasked() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -279,6 +285,7 @@ fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn killed_import_leaves_no_pin() {
     if !catstore_harness::has_program("redis-server") {
         return;

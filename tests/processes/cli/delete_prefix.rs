@@ -12,6 +12,7 @@ fn delete(node: &Node, query: &str) -> Reply {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn only_matching_keys_are_deleted_across_all_groups_and_types() {
     let env = TestEnv::new();
     let first = env.server(&[]);

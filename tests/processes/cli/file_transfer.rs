@@ -25,6 +25,7 @@ fn curl(env: &TestEnv, arguments: &[&str]) -> CmdOutput {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn files_of_all_sizes_round_trip_through_every_node() {
     let group = Fleet::start(2, &[]);
     let env = &group.env;
@@ -74,6 +75,7 @@ fn files_of_all_sizes_round_trip_through_every_node() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn interrupted_put_file_resumes() {
     // With a single worker, the byte counter includes no traffic from other replicas.
     let group = Fleet::start(1, &[]);

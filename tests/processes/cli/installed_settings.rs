@@ -3,6 +3,7 @@
 use catstore_harness::{TestEnv, free_port};
 
 #[test]
+#[ignore = "make test-all"]
 fn settings_file_serves_only_its_own_cluster() {
     let env = TestEnv::new();
     env.run(&["token", "--tls", "alpha", "--san", "cats"]).assert_exit(0);

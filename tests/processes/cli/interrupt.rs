@@ -20,6 +20,7 @@ fn assert_terminated_by_signal(env: &TestEnv, master: &Node, args: &[&str], sign
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn interrupted_commands_do_not_report_success() {
     let env = TestEnv::new();
     let first = env.server(&["--no-rebalance", "--move-rate", "1"]);

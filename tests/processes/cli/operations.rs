@@ -33,6 +33,7 @@ fn json_logs_include_progress_messages_and_fatal_errors() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn node_options_are_read_from_the_environment() {
     let env = TestEnv::new();
     let master = env.master();
@@ -64,6 +65,7 @@ fn node_options_are_read_from_the_environment() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn stat_reports_the_metadata_of_a_key() {
     let cluster = Cluster::start();
     let stat = |key| cluster.run(&["stat", key, "--json"]).assert_exit(0).json();
@@ -88,6 +90,7 @@ fn stat_reports_the_metadata_of_a_key() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn status_check_tells_a_degraded_cluster_from_an_unavailable_one() {
     let mut group = Fleet::start(3, &[]);
     let first = group.members[0].address();
@@ -106,6 +109,7 @@ fn status_check_tells_a_degraded_cluster_from_an_unavailable_one() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn status_waits_for_the_first_heartbeats_after_a_master_restart() {
     let mut cluster = SplitCluster::start();
     cluster.worker.kill();
@@ -126,6 +130,7 @@ fn client_commands_explain_mistakes_in_the_node_address() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn new_group_without_slots_explains_what_to_do() {
     let env = TestEnv::new();
     let group = Fleet::of(env.servers(3, &[]), env);
@@ -146,6 +151,7 @@ fn clearing_a_replica_suggests_the_command_for_its_group() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn demo_prints_commands_that_work_in_any_directory() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();

@@ -1,10 +1,12 @@
 //! Runs the shell commands in README.md in order, and checks their effects.
 //!
 //! Commands run as written, except that ports are replaced with free ones and the home and working directories are
-//! temporary. `make` commands are not run; the test only checks that their targets exist.
+//! temporary. `make` commands are not run; the test only checks that their targets exist. Without `redis-cli`, the
+//! harness sends its commands.
 //! Every other command needs an arm in [`Shell::check`], or the test fails.
 
-use catstore_harness::{Node, TestEnv, binary, free_port, run_command, wait_until};
+use catstore_harness::redis_client::Redis;
+use catstore_harness::{Node, TestEnv, binary, free_port, is_installed, run_command, wait_until};
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::RangeInclusive;
@@ -84,6 +86,11 @@ impl Shell {
 
     /// Runs a command that must succeed, and returns its standard output.
     fn run(&self, command: &str) -> String {
+        if let Some(arguments) = command.strip_prefix("redis-cli -p 3000 ")
+            && !is_installed("redis-cli")
+        {
+            return Redis::connect(self.master().port).unwrap().query(arguments).unwrap().text() + "\n";
+        }
         let mut shell = self.env.command("sh");
         shell.args(["-c", &self.substitute_ports(command)]).envs(self.variables());
         run_command(shell, &[]).assert_exit(0).text()
@@ -154,9 +161,6 @@ fn check_without_running(command: &str) {
 
 #[test]
 fn commands_work_as_written() {
-    if !catstore_harness::has_program("redis-cli") {
-        return;
-    }
     let mut shell = Shell::new();
     for command in shell_commands(README) {
         println!("$ {command}");

@@ -4,6 +4,7 @@ use catstore_harness::{TestEnv, WAIT_TIMEOUT, free_port};
 use std::os::unix::net::UnixDatagram;
 
 #[test]
+#[ignore = "make test-all"]
 fn start_returns_without_the_peers_and_status_waits_for_them() {
     let env = TestEnv::new();
     let path = env.path("notify");

@@ -64,6 +64,7 @@ fn read_in_steps(node: &Node, query: &str) -> Usage {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_key_is_counted_once_while_a_group_is_added() {
     let env = TestEnv::new();
     let first = env.server(&[]);

@@ -43,6 +43,7 @@ fn restart_on_ports(fleet: &mut Fleet, ports: &[u16], options: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cluster_recovers_after_nodes_change_addresses() {
     let mut fleet = Fleet::split(3, 3, Links::Direct);
     // One worker restarts immediately on a new port.

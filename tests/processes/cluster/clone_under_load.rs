@@ -13,6 +13,7 @@ fn value(number: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clones_made_under_load_have_every_key() {
     let _turn = catstore_harness::heavy_test();
     let mut fleet = Fleet::split(1, 1, Links::Direct);

@@ -84,6 +84,7 @@ fn put_all(node: &Node, value: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn copied_cluster_stays_isolated_from_the_original() {
     let mut fixture = Fixture::start();
     let cluster = fixture.nodes[0].get("/cluster").json()["cluster"].as_str().unwrap().to_owned();

@@ -27,6 +27,7 @@ fn stop_client(node: &Node, id: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_slow_client_a_hot_key_and_a_slow_disk_are_identified() {
     let env = TestEnv::new();
     let master = env.master();

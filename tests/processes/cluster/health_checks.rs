@@ -68,6 +68,7 @@ impl Drop for Frozen<'_> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
     let env = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&env) else { return };
@@ -98,6 +99,7 @@ fn leader_with_a_hung_disk_steps_down_and_forwards_requests() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn idle_nodes_detect_a_hung_disk() {
     let env = TestEnv::new();
     let Some(disk) = FreezableDisk::mount(&env) else { return };
@@ -119,6 +121,7 @@ fn idle_nodes_detect_a_hung_disk() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
     let SplitCluster { worker, master, env } = &SplitCluster::start();
     let learner = env.worker_with(master, &["--clone", "0"]);
@@ -134,6 +137,7 @@ fn forwarding_nodes_are_unhealthy_while_no_group_is_available() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn member_that_cannot_send_to_its_group_is_unhealthy() {
     let fleet = Fleet::split(1, 3, Links::Proxied);
     let others = fleet.followers(fleet.leader());

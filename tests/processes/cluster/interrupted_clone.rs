@@ -26,6 +26,7 @@ fn start_clone(spec: &NodeSpec) -> JoinHandle<Result<Node, CmdOutput>> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clone_completes_after_both_sides_are_killed() {
     let mut fleet = Fleet::split(1, 1, Links::Proxied);
     let mut rng = Rng::new(7);

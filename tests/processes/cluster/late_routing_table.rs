@@ -7,6 +7,7 @@ use catstore_harness::node_process::kv;
 use catstore_harness::{Session, TestEnv, list_files, sleep_ms, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn put_received_before_the_routing_table_keeps_its_body() {
     let env = TestEnv::new();
     let mut master = env.start("master", &["--no-rebalance"]);

@@ -33,6 +33,7 @@ fn wait_for_rejection(spec: &catstore_harness::NodeSpec, expected: &str) -> Stri
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
     let (cluster, mut second, third) = cluster_with_three_voters();
     // A live member cannot be replaced.
@@ -75,6 +76,7 @@ fn worker_with_an_empty_disk_at_another_path_is_rejected_until_replaced() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn member_cannot_be_drained_without_a_quorum() {
     let (cluster, mut second, mut third) = cluster_with_three_voters();
     second.kill();
@@ -88,6 +90,7 @@ fn member_cannot_be_drained_without_a_quorum() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn lost_master_can_be_replaced() {
     let cluster = SplitCluster::start();
     let first = cluster.master.port.to_string();
@@ -137,6 +140,7 @@ fn lost_master_can_be_replaced() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
     let env = TestEnv::new();
     let ports = [free_port(), free_port(), free_port()];
@@ -172,6 +176,7 @@ fn machine_that_lost_its_disk_rejoins_with_its_original_commands() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn empty_master_that_cannot_rejoin_does_not_create_a_cluster() {
     let SplitCluster { master, worker, env } = &mut SplitCluster::start();
     let refusal =

@@ -41,6 +41,7 @@ fn forward_port(listener: TcpListener, inside: SocketAddr) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cli_works_through_a_mapped_port() {
     if let Err(error) = std::thread::spawn(enter_network_namespace).join().unwrap() {
         return catstore_harness::skip(&format!("cannot create a network namespace: {error}"));

@@ -1,7 +1,7 @@
 //! Nodes are upgraded one at a time under load. After each step, every data type is written and read through every node, so
 //! that old and new nodes forward to each other.
 //!
-//! `make test-upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and `CATSTORE_PREVIOUS_BIN` to the
+//! `make qualify SUITES=upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and `CATSTORE_PREVIOUS_BIN` to the
 //! previous release if there is one. Without them, this tests a rolling restart.
 
 use catstore_client::Client;
@@ -53,6 +53,7 @@ fn extend_collections(node: &Node, count: i64) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cluster_keeps_serving_during_a_rolling_upgrade() {
     let env = TestEnv::new();
     let port = free_port();
@@ -100,6 +101,7 @@ fn cluster_keeps_serving_during_a_rolling_upgrade() {
 
 /// The old worker votes until its successor has taken over, and could not read the new formats.
 #[test]
+#[ignore = "make test-all"]
 fn sole_worker_can_be_upgraded_by_replacing_it() {
     let [old, new] = programs();
     let env = TestEnv::new();
@@ -132,6 +134,7 @@ fn sole_worker_can_be_upgraded_by_replacing_it() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     let [old, new] = programs();
     let env = TestEnv::new();

@@ -70,6 +70,7 @@ fn assert_explains(env: &TestEnv, server: &Node, reason: &str, kind: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn server_says_why_it_cannot_join_its_peers() {
     let peers = Peers::new();
     let alone = |index: usize| peers.env.node_spec("server", peers.ports[index], &[]).launch();
@@ -83,6 +84,7 @@ fn server_says_why_it_cannot_join_its_peers() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cluster_forms_once_although_its_servers_are_killed_at_random() {
     let peers = Peers::new();
     let mut rng = Rng::from_env();
@@ -102,6 +104,7 @@ fn cluster_forms_once_although_its_servers_are_killed_at_random() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn servers_wait_for_every_peer_before_they_create_a_cluster() {
     let peers = Peers::new();
     let [first, second] = [0, 1].map(|index| peers.spec(peers.ports[index], &[]).launch());
@@ -142,6 +145,7 @@ fn no_write_is_lost_while_each_server_in_turn_loses_its_directory() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn two_empty_servers_create_nothing_and_say_how_to_recover() {
     let peers = Peers::new();
     let [mut first, mut second, survivor] = peers.start();
@@ -183,6 +187,7 @@ fn two_empty_servers_create_nothing_and_say_how_to_recover() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn leader_of_the_masters_is_promoted_before_it_notices_the_loss_of_its_majority() {
     let peers = Peers::new();
     let mut servers = peers.start();
@@ -197,6 +202,7 @@ fn leader_of_the_masters_is_promoted_before_it_notices_the_loss_of_its_majority(
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn one_server_resets_a_group_whose_members_all_run_without_data() {
     let env = TestEnv::new();
     let ports = [free_port(), free_port(), free_port()];
@@ -221,6 +227,7 @@ fn one_server_resets_a_group_whose_members_all_run_without_data() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
     let peers = Peers::new();
     let _first_group = peers.start();
@@ -242,6 +249,7 @@ fn servers_that_replace_a_lost_majority_at_once_join_after_the_promotion() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
     let peers = Peers::new();
     let [mut first, mut copied, mut lagging] = peers.start();
@@ -270,6 +278,7 @@ fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn worker_waits_for_its_witness_if_only_the_masters_notice_a_rollback() {
     let peers = Peers::new();
     // With the default --dead-after, no member is removed meanwhile.
@@ -311,6 +320,7 @@ fn worker_waits_for_its_witness_if_only_the_masters_notice_a_rollback() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn outdated_master_does_not_pass_its_verdict_on_to_a_worker() {
     let peers = Peers::new();
     let mut servers =
@@ -330,6 +340,7 @@ fn outdated_master_does_not_pass_its_verdict_on_to_a_worker() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn promotion_ends_the_wait_for_a_lost_witness() {
     let peers = Peers::new();
     let [mut lost, mut suspect, mut lagging] = peers.start();
@@ -354,6 +365,7 @@ fn promotion_ends_the_wait_for_a_lost_witness() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn later_promotion_prevails_over_one_that_it_has_never_heard_of() {
     let peers = Peers::new();
     let mut servers = peers.start();
@@ -371,6 +383,7 @@ fn later_promotion_prevails_over_one_that_it_has_never_heard_of() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
     let peers = Peers::new();
     let [mut survivor, mut second, mut third] = peers.start();
@@ -385,6 +398,7 @@ fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn single_server_grows_to_three_and_then_to_two_groups() {
     let peers = Peers::new();
     let mut first = peers.env.node_spec("server", peers.ports[0], &["--dead-after", "5s"]).spawn();
@@ -418,6 +432,7 @@ fn single_server_grows_to_three_and_then_to_two_groups() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn server_replaces_a_damaged_master_and_keeps_its_worker() {
     let peers = Peers::new();
     let mut servers = peers.start();
@@ -433,6 +448,7 @@ fn server_replaces_a_damaged_master_and_keeps_its_worker() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn bad_input_is_rejected() {
     let peers = Peers::new();
     let port = free_port();
@@ -467,6 +483,7 @@ fn bad_input_is_rejected() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
     let env = TestEnv::new();
     let master = env.start("master", &["--replicas", "3"]);
@@ -493,6 +510,7 @@ fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn sentinel_names_the_leader_and_announces_its_loss() {
     let peers = Peers::new();
     let sentinel_ports = [free_port(), free_port(), free_port()];
@@ -562,6 +580,7 @@ fn status_tells_which_half_of_a_server_is_closed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn server_that_was_first_started_alone_is_not_healthy_without_its_peers() {
     let peers = Peers::new();
     let mut alone = peers.env.node_spec("server", peers.ports[0], &[]).spawn();

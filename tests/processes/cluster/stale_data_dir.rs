@@ -8,6 +8,7 @@ use catstore_harness::{Fleet, Links, TestEnv, WAIT_TIMEOUT, copy_dir, free_port,
 use serde_json::Value;
 
 #[test]
+#[ignore = "make test-all"]
 fn stale_data_directory_is_rejected_by_masters_and_members() {
     let mut fleet = Fleet::split(1, 3, Links::Direct);
     let workload = Workload::start(&fleet.member_ports(), WorkloadConfig::default());
@@ -49,6 +50,7 @@ fn stale_data_directory_is_rejected_by_masters_and_members() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn snapshot_from_before_a_server_had_company_does_not_lead() {
     let env = TestEnv::new();
     let mut first = env.start("server", &[]);

@@ -21,6 +21,7 @@ fn master_leaders(status: &Value) -> Vec<usize> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn status_reports_failed_nodes_with_restart_commands() {
     let mut fleet = Fleet::split(3, 3, Links::Direct);
     fleet.members[1].put("A", "happy");
@@ -84,6 +85,7 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unknown_state_is_reported_neither_as_healthy_nor_as_zero() {
     let cluster_port = free_port();
     let SplitCluster { master, worker, env } =

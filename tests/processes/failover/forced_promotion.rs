@@ -15,6 +15,7 @@ fn cluster_with_learner() -> (SplitCluster, Node) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn promoted_learner_serves_requests_and_old_voter_is_fenced() {
     let (mut cluster, clone) = cluster_with_learner();
     let copy = cluster.env.path("copy");
@@ -128,6 +129,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn promoted_learner_does_not_serve_slots_that_migrated_while_it_was_down() {
     let mut fixture = Fixture::start();
     fixture.clone.kill();

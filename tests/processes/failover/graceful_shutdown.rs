@@ -25,6 +25,7 @@ fn request_until_closed(port: u16) -> u32 {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_accepted_request_gets_a_reply() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::from_env();
@@ -66,6 +67,7 @@ fn send_partial_request(port: u16) -> TcpStream {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn forwarded_requests_complete_if_the_owner_replies_during_shutdown() {
     let mut cluster = SplitCluster::start();
     cluster.master.put("A", "happy");

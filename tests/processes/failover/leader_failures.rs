@@ -145,13 +145,14 @@ fn fail_leaders(count: usize, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clients_notice_only_a_pause() {
     // An election can take longer than the default while other tests are running.
     fail_leaders(3, &["--command-timeout", "30s"]);
 }
 
 #[test]
-#[ignore = "takes minutes; use `make test-failovers`"]
+#[ignore = "takes minutes; use `make qualify SUITES=failovers`"]
 fn clients_notice_only_a_pause_in_100_failovers() {
     fail_leaders(100, &[]);
 }

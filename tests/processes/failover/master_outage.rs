@@ -6,6 +6,7 @@ use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{Fleet, Links, Node, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn group_keeps_serving_without_masters() {
     let mut fleet = Fleet::split(3, 3, Links::Direct);
     let workload = Workload::start(&fleet.member_ports(), WorkloadConfig::default());

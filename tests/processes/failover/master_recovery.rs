@@ -6,6 +6,7 @@ use catstore_harness::{Node, TestEnv, copy_dir, wait_until};
 use serde_json::{Value, json};
 
 #[test]
+#[ignore = "make test-all"]
 fn recovery_preserves_keys_and_worker_indexes() {
     let env = TestEnv::new();
     let mut first = env.master();

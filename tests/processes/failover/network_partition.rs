@@ -18,6 +18,7 @@ const PARTITIONS: [(LinkState, LinkState); 4] = [
 ];
 
 #[test]
+#[ignore = "make test-all"]
 fn only_the_majority_serves_requests_during_a_partition() {
     let mut fleet = Fleet::start_proxied();
     let config = WorkloadConfig { clients: 10, timeout: Duration::from_secs(2), ..WorkloadConfig::default() };

@@ -25,6 +25,7 @@ fn stale_read(node: &Node) -> (String, Option<u64>) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn minority_rejects_requests_and_loses_no_writes() {
     let mut fleet = Fleet::start(3, &[]);
     let gateway = fleet.env.join_new_group(&fleet.members[0], &[]);
@@ -62,6 +63,7 @@ fn minority_rejects_requests_and_loses_no_writes() {
 /// A two-member group has one voter. Losing the learner has no effect; losing the voter stops writes, and the
 /// error suggests `catstore promote`.
 #[test]
+#[ignore = "make test-all"]
 fn two_member_group_depends_only_on_its_voter() {
     let mut fleet = Fleet::split(1, 2, Links::Direct);
     let ports = [fleet.members[0].port, fleet.masters[0].port];

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use std::io::{BufReader, Write};
 
 #[test]
+#[ignore = "make test-all"]
 fn acknowledged_writes_survive_replica_crashes() {
     let args = &["--reads", "quorum"];
     let mut fleet = Fleet::start(3, args);
@@ -47,6 +48,7 @@ fn acknowledged_writes_survive_replica_crashes() {
 /// A leader that resumes after a pause, as a suspended virtual machine would, briefly believes that it is still
 /// the leader.
 #[test]
+#[ignore = "make test-all"]
 fn resumed_leader_serves_no_stale_reads() {
     let mut fleet = Fleet::start(3, &[]);
     let workload = Workload::start(

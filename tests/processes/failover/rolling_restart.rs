@@ -55,12 +55,14 @@ fn no_request_fails_when_one_of_three_members_is_restarted_or_closed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn no_request_fails_when_one_of_two_members_is_restarted() {
     assert_no_failed_requests(2, 0, [RESTART, RESTART]);
 }
 
 /// A write with an unknown outcome is retried only if it carries a request ID, so all writes need one here.
 #[test]
+#[ignore = "make test-all"]
 fn no_request_fails_when_one_of_three_members_is_killed_or_paused() {
     assert_no_failed_requests(3, 100, [KILL, PAUSE]);
 }

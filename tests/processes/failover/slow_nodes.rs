@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 #[test]
+#[ignore = "make test-all"]
 fn pauses_of_any_server_cause_no_error_and_lose_no_message() {
     let fleet = Fleet::start(3, &[]);
     let probes = Probes::start(&fleet.ports());
@@ -22,6 +23,7 @@ fn pauses_of_any_server_cause_no_error_and_lose_no_message() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slow_disks_cause_no_error_and_lose_no_message() {
     let fleet = Fleet::start_slowable(Links::Direct, Vec::new());
     let probes = Probes::start(&fleet.ports());
@@ -38,6 +40,7 @@ fn slow_disks_cause_no_error_and_lose_no_message() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn leader_that_waits_for_a_cpu_hands_over() {
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("cpu")).collect() else { return };
     let _turn = catstore_harness::heavy_test();
@@ -51,6 +54,7 @@ fn leader_that_waits_for_a_cpu_hands_over() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn stalled_server_is_asked_again_as_soon_as_it_is_back() {
     let fleet = Fleet::start(3, &[]);
     let followers = fleet.followers(fleet.leader());
@@ -67,6 +71,7 @@ fn stalled_server_is_asked_again_as_soon_as_it_is_back() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn subscriber_is_disconnected_at_the_first_message_that_its_node_has_missed() {
     const MESSAGES: usize = 120;
     let fleet = Fleet::start(3, &[]);
@@ -96,6 +101,7 @@ fn subscriber_is_disconnected_at_the_first_message_that_its_node_has_missed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn thousands_of_clients_wait_for_an_election() {
     const CLIENTS: i64 = 2500;
     if !catstore_harness::allows_clients(CLIENTS as u64) {
@@ -118,6 +124,7 @@ fn thousands_of_clients_wait_for_an_election() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn status_check_fails_while_requests_keep_failing_although_every_node_is_healthy() {
     let mut fleet = Fleet::split(1, 1, Links::Proxied);
     fleet.add_group();
@@ -149,6 +156,7 @@ fn status_check_fails_while_requests_keep_failing_although_every_node_is_healthy
 }
 
 #[test]
+#[ignore = "make test-all"]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs LD_PRELOAD")]
 fn requests_do_not_wait_for_the_deletion_of_files() {
     let env = TestEnv::new();

@@ -11,6 +11,7 @@ use std::net::TcpStream;
 const PENDING_REQUESTS: usize = 1000;
 
 #[test]
+#[ignore = "make test-all"]
 fn forwarding_node_stays_responsive_and_times_out_pending_requests() {
     if !catstore_harness::allows_clients(PENDING_REQUESTS as u64) {
         return;
@@ -48,6 +49,7 @@ fn forwarding_node_stays_responsive_and_times_out_pending_requests() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cli_distinguishes_an_unknown_outcome_from_a_failure() {
     let cluster = SplitCluster::start();
     cluster.run(&["put", "A", "happy"]).assert_exit(0);

@@ -19,6 +19,7 @@ fn lock(node: &Node, key: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn wall_clock_jumps_do_not_affect_ttls() {
     let env = TestEnv::new();
     let Some(clock) = FakeClock::new(&env) else { return };

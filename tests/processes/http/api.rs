@@ -58,6 +58,7 @@ fn edge_case_keys() -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn api_behaves_the_same_through_every_node() {
     let mixed = MixedCluster::start(&[]);
     check_status_endpoints(&mixed);
@@ -404,6 +405,7 @@ fn check_stale_reads(mixed: &MixedCluster) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn max_value_applies_to_every_write_path() {
     let mixed = MixedCluster::start(&["--max-value", "1000"]);
     let files = mixed.cluster.env.path("cwd");

@@ -8,6 +8,7 @@ use catstore_harness::redis_client::{Redis, Value};
 use std::io::Cursor;
 
 #[test]
+#[ignore = "make test-all"]
 fn client_of_a_database_sees_the_keys_that_redis_does_and_no_others() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

@@ -10,6 +10,7 @@ use serde_json::json;
 use std::collections::BTreeSet;
 
 #[test]
+#[ignore = "make test-all"]
 fn collections_are_read_in_pages() {
     let cluster = Cluster::start();
     let node = cluster.gateway();

@@ -22,6 +22,7 @@ fn malformed_batch_uses_little_memory_and_gets_a_short_error() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn largest_batch_value_can_be_listed_through_a_forwarding_node() {
     let cluster = Cluster::start();
     let put = |size: usize| {
@@ -36,6 +37,7 @@ fn largest_batch_value_can_be_listed_through_a_forwarding_node() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn large_batches_do_not_share_a_log_entry() {
     const BATCHES: u64 = 8;
     let cluster = Cluster::start();
@@ -56,6 +58,7 @@ fn large_batches_do_not_share_a_log_entry() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn receiving_worker_and_leader_both_enforce_max_value() {
     let env = TestEnv::new();
     let leader = env.server(&["--max-value", "3000000", "--no-rebalance"]);
@@ -92,6 +95,7 @@ fn receiving_worker_and_leader_both_enforce_max_value() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn oversized_conditional_header_is_rejected() {
     let cluster = Cluster::start();
     cluster.server.put("A", "happy");
@@ -103,6 +107,7 @@ fn oversized_conditional_header_is_rejected() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clear_all_reports_a_partial_outcome() {
     let env = TestEnv::new();
     let first = env.server(&[]);

@@ -7,6 +7,7 @@ use std::io::{BufReader, ErrorKind, Write};
 use std::net::Shutdown;
 
 #[test]
+#[ignore = "make test-all"]
 fn malformed_requests_are_rejected_and_change_nothing() {
     let cluster = Cluster::start();
     for (name, node) in [("server", &cluster.server), ("gateway", cluster.gateway())] {
@@ -100,6 +101,7 @@ fn check_oversized_headers(node: &Node) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn idle_connections_do_not_block_other_clients() {
     let cluster = Cluster::start();
     // Leave enough file descriptors for the other tests in this process.

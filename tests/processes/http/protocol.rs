@@ -72,6 +72,7 @@ fn errors_are_problem_documents_with_specific_codes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn request_for_another_cluster_is_rejected() {
     let cluster = Cluster::start();
     let server = &cluster.server;
@@ -135,6 +136,7 @@ fn expect_100_continue_gets_an_interim_response() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slow_requests_time_out_and_abandoned_ones_are_released() {
     let env = TestEnv::new();
     let server = env.server(&[]);

@@ -34,6 +34,7 @@ fn get(node: &Node, key: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn upload_is_atomic_when_a_replica_is_killed() {
     let mut group = Fleet::start(3, &[]);
     let mut rng = Rng::from_env();
@@ -95,6 +96,7 @@ fn upload_is_atomic_when_a_replica_is_killed() {
 /// A slow reader gets the complete old value even if the key is overwritten during the read. The space is
 /// reclaimed afterwards.
 #[test]
+#[ignore = "make test-all"]
 fn slow_reader_gets_the_complete_old_value() {
     let group = Fleet::start(3, &[]);
     let leader = &group.members[group.wait_stable()];

@@ -10,6 +10,7 @@ const SLOW_CLIENTS_PER_KIND: usize = 60;
 const VALUE_SIZE: usize = 60_000;
 
 #[test]
+#[ignore = "make test-all"]
 fn worker_stays_within_a_128_mib_cgroup() {
     let Some(cgroup) = Cgroup::new("memory") else { return };
     cgroup.set_limit("134217728");

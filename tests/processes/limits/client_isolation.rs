@@ -16,6 +16,7 @@ fn log_in(node: &Node, token: Token) -> Option<Redis> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn pipelined_replies_count_toward_the_memory_limit() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.servers[0];
@@ -44,6 +45,7 @@ fn metric(node: &Node, name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn queued_pipelined_requests_use_little_memory() {
     const CLIENTS: u64 = 20;
     // Return freed memory to the system, as the allocator of a release build does.
@@ -112,6 +114,7 @@ fn take_all_permits(node: &Node, token: Token) -> Vec<Redis> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn forwarded_requests_leave_permits_for_other_clients() {
     let cluster = start_with_few_permits();
     let worker = &cluster.servers[0];
@@ -149,6 +152,7 @@ fn forwarded_request_is_counted_only_by_the_first_node() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn node_without_a_free_client_permit_is_not_ready() {
     let cluster = start_with_few_permits();
     let worker = &cluster.servers[0];
@@ -167,6 +171,7 @@ fn node_without_a_free_client_permit_is_not_ready() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn idle_transactions_leave_memory_for_requests() {
     let Cluster { server, .. } = &Cluster::start();
     let value = "x".repeat(1_000_000);
@@ -192,6 +197,7 @@ fn idle_transactions_leave_memory_for_requests() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn revoked_token_loses_its_permits_and_connections() {
     let cluster = start_with_few_permits();
     let worker = &cluster.servers[0];

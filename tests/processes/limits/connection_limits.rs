@@ -63,6 +63,7 @@ fn read_until_closed(mut stream: TcpStream) -> usize {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unauthenticated_connections_are_closed_and_idle_clients_are_not() {
     let Cluster { server, .. } = &start(&WITH_TOKENS);
     let mut idle = log_in(server, "modest-token").unwrap();
@@ -137,6 +138,7 @@ fn silent_connections_do_not_lock_out_anyone_without_tokens() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn peers_and_health_checks_are_admitted_when_clients_hold_every_permit() {
     for args in [&WITH_TOKENS[..], &[]] {
         let cluster = start(args);
@@ -169,6 +171,7 @@ fn peers_and_health_checks_are_admitted_when_clients_hold_every_permit() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unread_replies_of_one_token_leave_memory_for_others() {
     let Cluster { server, .. } = &start(&WITH_TOKENS);
     request_as(server, "modest-token", "PUT", "/kv/big", &[b'x'; 60_000]).assert_status(201);

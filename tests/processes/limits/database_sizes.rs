@@ -16,6 +16,7 @@ fn create(cluster: &Cluster, arguments: &[&str]) -> (u64, Redis) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn queue_works_next_to_a_full_database_and_a_busy_cache() {
     let cluster = Cluster::start_with(&["--watch-history", "1s"]);
     let (shop_number, mut shop) = create(&cluster, &["shop", "--max-size", "1MiB"]);

@@ -2,7 +2,7 @@
 //! election, and no error for another client (the bystander). A command may fail only at the limit on the size or the
 //! duration of a transaction. A collection can be deleted with a single command, and its disk space is reclaimed.
 //!
-//! Run these tests with `make test-huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
+//! Run these tests with `make qualify SUITES=huge-collections`. `CATSTORE_TEST_MEMBERS` sets the number of members.
 
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::fleet::worker_status;

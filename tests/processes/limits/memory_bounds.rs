@@ -92,6 +92,7 @@ fn burst(cluster: &Cluster, node: &Node, name: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn memory_is_bounded_with_large_writes_and_stalled_readers() {
     let _turn = catstore_harness::heavy_test();
     let cluster = Cluster::start();
@@ -135,6 +136,7 @@ fn memory_is_bounded_with_large_writes_and_stalled_readers() {
 
 /// LevelDB keeps some keys of each table in memory, and cannot shorten keys that differ only at their end.
 #[test]
+#[ignore = "make test-all"]
 fn long_keys_and_members_do_not_stay_in_memory() {
     let mut cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

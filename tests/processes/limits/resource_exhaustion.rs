@@ -29,6 +29,7 @@ fn send_requests_for(worker: &Node, duration: Duration) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn worker_recovers_from_thread_exhaustion() {
     let Some(cgroup) = Cgroup::new("pids") else { return };
     let env = TestEnv::new();
@@ -47,6 +48,7 @@ fn worker_recovers_from_thread_exhaustion() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn worker_recovers_from_file_descriptor_exhaustion() {
     let mut cluster = Cluster::start();
     let value = |number: usize| vec![number as u8; 60_000];

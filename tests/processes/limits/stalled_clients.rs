@@ -146,6 +146,7 @@ fn large_endpoints(node: &Node) -> Vec<(Vec<u8>, usize)> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn no_command_or_endpoint_escapes_the_limit_on_replies() {
     // Together, the clients of one request ask for more memory than the node has.
     const MEMORY: usize = 256 * MIB;
@@ -188,6 +189,7 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn no_node_is_killed_at_1_gib() {
     let _turn = catstore_harness::heavy_test();
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };

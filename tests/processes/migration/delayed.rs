@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use std::time::Instant;
 
 #[test]
+#[ignore = "make test-all"]
 fn paused_target_does_not_shorten_ttls() {
     const TTL_MS: i64 = 600_000;
     let env = TestEnv::new();

@@ -10,6 +10,7 @@ use catstore_harness::{Rng, TestEnv, slot_counts, wait_until};
 const TAGS: [&str; 2] = ["b", "a"];
 
 #[test]
+#[ignore = "make test-all"]
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
     assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < HASH_SLOT_COUNT / 2), [true, false]);
     let env = TestEnv::new();

@@ -36,12 +36,13 @@ fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Durat
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn migration_survives_leader_failures() {
     migrate_while_killing_leaders(20, &["--move-rate", "150000"], WAIT_TIMEOUT);
 }
 
 #[test]
-#[ignore = "takes minutes; run with make test-million-keys"]
+#[ignore = "takes minutes; run with make qualify SUITES=million-keys"]
 fn migration_survives_leader_failures_with_a_million_keys() {
     migrate_while_killing_leaders(10_000, &[], Duration::from_secs(900));
 }

@@ -19,6 +19,7 @@ fn keys(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn new_group_receives_a_database_and_sentinel_follows_it() {
     let env = TestEnv::new();
     let sentinel_port = free_port();
@@ -47,6 +48,7 @@ fn new_group_receives_a_database_and_sentinel_follows_it() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn drain_stops_before_the_target_is_full() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=100m") else { return };

@@ -5,6 +5,7 @@ use catstore_harness::net::LinkState;
 use catstore_harness::{Fleet, Links, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn rebalance_and_drain_move_slots_between_groups() {
     let env = TestEnv::new();
     let first = env.server(&["--move-rate", "100m", "--no-rebalance"]);
@@ -38,6 +39,7 @@ fn rebalance_and_drain_move_slots_between_groups() {
 
 /// The remaining member must receive every acknowledged write before the voter leaves.
 #[test]
+#[ignore = "make test-all"]
 fn draining_the_only_voter_loses_no_writes() {
     let mut fleet = Fleet::split(1, 2, Links::Proxied);
     let drain = |fleet: &Fleet, args: &[&str]| fleet.env.run_at(&fleet.masters[0], args);

@@ -27,6 +27,7 @@ fn assert_complete_listing(node: &Node) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn adding_and_draining_a_group_is_transparent_to_clients() {
     let env = TestEnv::new();
     let first = start_cluster(&env);
@@ -60,6 +61,7 @@ fn adding_and_draining_a_group_is_transparent_to_clients() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn migration_preserves_values_and_metadata() {
     let env = TestEnv::new();
     let first = start_cluster(&env);

@@ -47,6 +47,7 @@ fn only_what_would_break_across_groups_marks_database_0() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn crossslot_errors_are_reported_with_the_command_that_ends_them() {
     let cluster = Cluster::start();
     let mut redis = run(&cluster.server, &["SUNION a b"]);
@@ -71,6 +72,7 @@ fn crossslot_errors_are_reported_with_the_command_that_ends_them() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn database_moves_under_its_clients_and_then_needs_only_its_group() {
     for (database, options) in [("0", &["--whole"][..]), ("7", &[])] {
         let mut cluster = Cluster::start();

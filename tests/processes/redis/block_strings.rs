@@ -4,6 +4,7 @@ use catstore_harness::Cluster;
 use catstore_harness::redis_client::{Redis, Value};
 
 #[test]
+#[ignore = "make test-all"]
 fn http_reads_ranges_and_the_checksum_of_a_modified_string() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
@@ -30,6 +31,7 @@ fn http_reads_ranges_and_the_checksum_of_a_modified_string() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_sparse_bitmap_of_the_maximum_length_is_cheap() {
     let cluster = Cluster::start_with(&["--max-transaction-size", "32MiB"]);
     let mut redis = Redis::connect(cluster.server.port).unwrap();

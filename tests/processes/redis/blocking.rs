@@ -37,6 +37,7 @@ fn block(node: &Node, command: &str) -> Redis {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn push_through_any_node_serves_waiters_in_order() {
     let group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
@@ -87,6 +88,7 @@ fn flush_unblocks_consumer_group_reads_but_not_pops() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn failover_is_invisible_to_a_waiting_client() {
     let mut group = Fleet::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
@@ -111,6 +113,7 @@ fn failover_is_invisible_to_a_waiting_client() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
     const JOBS_PER_PUSH: usize = 20;
     let mut group = Fleet::start(3, &[]);
@@ -169,6 +172,7 @@ fn elements_are_not_lost_or_duplicated_when_leaders_are_killed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn waiter_is_served_after_its_key_migrates() {
     let env = TestEnv::new();
     let first = env.server(&[]);
@@ -186,6 +190,7 @@ fn waiter_is_served_after_its_key_migrates() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn waiters_delay_neither_other_requests_nor_shutdown() {
     if !catstore_harness::allows_clients(2100) {
         return;

@@ -87,6 +87,7 @@ fn churn(writer: &Node, caches: &mut [Cache], mut is_done: impl FnMut(u64) -> bo
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn no_cached_value_stays_stale_when_a_node_is_killed() {
     let mut group = Fleet::start(3, &[]);
     for offset in 0..2 {
@@ -105,6 +106,7 @@ fn no_cached_value_stays_stale_when_a_node_is_killed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn caches_need_no_master() {
     let mut cluster = SplitCluster::start();
     let clone = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
@@ -114,6 +116,7 @@ fn caches_need_no_master() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn caches_and_subscribers_follow_keys_to_a_new_group() {
     let env = TestEnv::new();
     let cluster = Cluster::of(env.server(&[]), env);
@@ -134,6 +137,7 @@ fn caches_and_subscribers_follow_keys_to_a_new_group() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
     let mut cluster = Cluster::start();
     let mut cache = Cache::connect(cluster.gateway());
@@ -143,6 +147,7 @@ fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn notifications_continue_after_a_failover() {
     let mut group = Fleet::start(3, &[]);
     let mut client = connect(group.gateway(), &["CONFIG SET notify-keyspace-events Ex"]);
@@ -155,6 +160,7 @@ fn notifications_continue_after_a_failover() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slow_patterns_delay_only_the_notifications_of_their_tenant() {
     let cluster = TenantCluster::start(1);
     let node = &cluster.servers[0];
@@ -203,6 +209,7 @@ fn token_with_a_prefix_hears_only_of_its_own_keys() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn reads_that_block_or_follow_client_caching_in_a_transaction_are_invalidated() {
     let cluster = Cluster::start();
     let mut writer = connect(cluster.gateway(), &["XADD stream 1 f v"]);

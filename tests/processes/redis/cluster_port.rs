@@ -44,6 +44,7 @@ fn primaries(port: u16) -> Vec<u16> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn each_group_is_a_shard_with_its_own_keys() {
     let env = TestEnv::new();
     let first = env.server(&["--no-rebalance", "--cluster-port", &free_port().to_string()]);
@@ -141,6 +142,7 @@ fn append(mut port: u16, key: &str, length: &mut i64, avoid: Option<u16>) -> Opt
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn pipelined_writes_keep_their_count_and_order_through_an_election_and_a_migration() {
     let env = TestEnv::new();
     let spec = |_| {

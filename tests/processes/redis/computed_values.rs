@@ -12,6 +12,7 @@ fn size(directory: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn sparse_values_take_little_space_and_survive_a_crash() {
     let mut cluster = Cluster::start();
     let worker = &mut cluster.server;
@@ -39,6 +40,7 @@ fn sparse_values_take_little_space_and_survive_a_crash() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn computed_values_count_against_the_disk_reserve() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=192m") else { return };

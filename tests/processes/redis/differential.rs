@@ -328,17 +328,20 @@ fn compare_random_commands(protocol: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
     compare_random_commands("2");
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
     compare_random_commands("3");
 }
 
 /// Cases that random commands reach only once in many runs.
 #[test]
+#[ignore = "make test-all"]
 fn rare_cases_get_the_same_replies_as_from_redis() {
     let Some(servers) = Servers::start() else { return };
     let mut rng = Rng::from_env();
@@ -358,6 +361,7 @@ fn rare_cases_get_the_same_replies_as_from_redis() {
 
 /// Among all random commands, an entry is rarely pending in one group and acknowledged in another.
 #[test]
+#[ignore = "make test-all"]
 fn referenced_stream_entries_are_removed_as_in_redis() {
     const ROUND: &str = "DEL x ; EVAL $append 1 x 40 v ; XGROUP CREATE x a 0 ; XGROUP CREATE x b 0|$ ; \
         XREADGROUP GROUP a c COUNT 3|30|40 STREAMS x > ; XREADGROUP GROUP b c COUNT 9|40 STREAMS x > ; \
@@ -376,6 +380,7 @@ fn referenced_stream_entries_are_removed_as_in_redis() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn random_commands_cause_the_same_notifications_as_in_redis() {
     let Some(servers) = Servers::start() else { return };
     let mut rng = Rng::from_env();
@@ -411,6 +416,7 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn large_collections_get_the_same_replies_as_from_redis() {
     let _turn = catstore_harness::heavy_test();
     let Some(servers) = Servers::start() else { return };
@@ -437,6 +443,7 @@ fn large_collections_get_the_same_replies_as_from_redis() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn listpack_keeps_the_same_order_as_in_redis() {
     let Some(servers) = Servers::start() else { return };
     let mut rng = Rng::from_env();
@@ -458,6 +465,7 @@ fn listpack_keeps_the_same_order_as_in_redis() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn valid_commands_have_the_same_keys_and_flags_as_in_redis() {
     let Some(servers) = Servers::start() else { return };
     let mut rng = Rng::from_env();
@@ -473,6 +481,7 @@ fn valid_commands_have_the_same_keys_and_flags_as_in_redis() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_command_has_a_template_and_the_same_arity_as_in_redis() {
     let others = [
         KEYSPACE_COMMANDS,

@@ -5,6 +5,7 @@ use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, TestEnv, free_port, slot_counts, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn ttls_survive_a_migration_to_another_clock_and_a_backup() {
     let env = TestEnv::new();
     let Some(clock) = FakeClock::new(&env) else { return };
@@ -42,6 +43,7 @@ fn ttls_survive_a_migration_to_another_clock_and_a_backup() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn expiry_notifies_subscribers_and_invalidates_caches() {
     let cluster = Cluster::start();
     let [mut client, mut events, mut cache] =

@@ -43,6 +43,7 @@ const NOT_FOUND: &str = "ERR Function not found";
 const CALLS: [&str; 2] = ["FCALL f 1 b", "FCALL f 1 a"];
 
 #[test]
+#[ignore = "make test-all"]
 fn libraries_follow_growth_and_the_drain_of_the_first_group() {
     let cluster = Cluster::start();
     let token = issue_token(&cluster, &["create", "shop"]);
@@ -70,6 +71,7 @@ fn libraries_follow_growth_and_the_drain_of_the_first_group() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_group_needs_no_other_and_receives_what_it_has_missed() {
     let env = TestEnv::new();
     let mut master = env.master();
@@ -172,6 +174,7 @@ fn an_aborted_call_leaves_no_trace_in_the_variables_of_its_library() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn libraries_are_in_archives_and_repositories() {
     let cluster = Cluster::start();
     let token = issue_token(&cluster, &["create", "shop"]);
@@ -207,6 +210,7 @@ fn libraries_are_in_archives_and_repositories() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn libraries_move_to_and_from_redis() {
     if !catstore_harness::has_program("redis-server") {
         return;

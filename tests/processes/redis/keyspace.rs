@@ -85,6 +85,7 @@ fn add_group(cluster: &Cluster) -> Node {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
     let mut cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let mut redis = connect(&cluster.server);
@@ -119,6 +120,7 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn counts_and_flushes_are_exact_around_migrations() {
     let env = TestEnv::new();
     let source = env.server(&["--move-rate", "150000", "--no-rebalance"]);
@@ -156,6 +158,7 @@ fn counts_and_flushes_are_exact_around_migrations() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_node_sees_each_key_once_and_a_failed_flush_is_reported_as_partial() {
     let cluster = Cluster::start();
     let mut second = add_group(&cluster);
@@ -171,6 +174,7 @@ fn every_node_sees_each_key_once_and_a_failed_flush_is_reported_as_partial() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn abandoned_scans_do_not_evict_another_clients_cursor() {
     let cluster = Cluster::start();
     let mut job = connect(&cluster.server);
@@ -193,6 +197,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
     let env = TestEnv::new();
     let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
@@ -251,6 +256,7 @@ fn client_list_shows_only_the_open_connections_of_the_same_token() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn expensive_arguments_are_rejected() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.server);
@@ -274,6 +280,7 @@ fn expensive_arguments_are_rejected() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_ttl_does_not_grow_between_reads() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

@@ -19,6 +19,7 @@ fn start_limited(env: &TestEnv) -> [Node; 2] {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn oversized_requests_are_rejected_before_they_reach_the_log() {
     let env = TestEnv::new();
     let value = "v".repeat(MIB);
@@ -72,6 +73,7 @@ fn limit_aborts_the_whole_script_or_transaction() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn large_elements_and_messages_pass_through_a_follower() {
     let env = TestEnv::new();
     let [leader, follower] = start_limited(&env);
@@ -90,6 +92,7 @@ fn large_elements_and_messages_pass_through_a_follower() {
 
 /// Bloom filters and the pipelines of redis-py, which are transactions by default, look like this.
 #[test]
+#[ignore = "make test-all"]
 fn transaction_may_have_many_commands_on_one_key() {
     let cluster = Cluster::start();
     let commands: Vec<_> = (0..48_000).map(|bit| format!("SETBIT filter {bit} 1")).collect();
@@ -108,6 +111,7 @@ fn expensive_commands_in_a_pipeline_are_spread_over_log_entries() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn replies_that_cannot_be_streamed_are_limited() {
     let env = TestEnv::new();
     let nodes = start_limited(&env);
@@ -123,6 +127,7 @@ fn replies_that_cannot_be_streamed_are_limited() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn requests_that_exceed_the_memory_together_take_turns() {
     let cluster = Cluster::start();
     let value = vec![0; 100 * MIB];
@@ -154,6 +159,7 @@ fn client_may_send_a_large_pipeline_before_it_reads() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn max_value_applies_to_every_command() {
     let cluster = Cluster::start_with(&["--max-value", "100"]);
     let long = "v".repeat(101);
@@ -173,6 +179,7 @@ fn max_value_applies_to_every_command() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn large_value_of_a_transaction_can_be_migrated_and_cloned() {
     let env = TestEnv::new();
     let first = env.server(&[]);
@@ -190,6 +197,7 @@ fn large_value_of_a_transaction_can_be_migrated_and_cloned() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn sort_with_a_limit_works_on_more_than_fits_into_a_transaction() {
     let env = TestEnv::new();
     let nodes = start_limited(&env);

@@ -68,6 +68,7 @@ fn under_load(ports: &[u16], tags: &[&str], faults: impl FnOnce(&dyn Fn())) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
     let _turn = catstore_harness::heavy_test();
     let mut group = Fleet::start(3, &[]);
@@ -103,6 +104,7 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
     // These tags are in different halves of the slots, so one of them migrates.
     let _turn = catstore_harness::heavy_test();
@@ -132,6 +134,7 @@ fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn endless_script_is_stopped_at_the_limit_of_its_token() {
     let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "6s"));
     let connect = |secret| {
@@ -168,6 +171,7 @@ fn endless_script_is_stopped_at_the_limit_of_its_token() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn writes_that_wait_for_a_long_transaction_keep_their_turn_and_can_be_abandoned() {
     let cluster = Cluster::start_with(&["--max-transaction-time", "6s"]);
     let send = |command: &[&str]| {

@@ -43,6 +43,7 @@ fn assert_closed(scenario: &str, mut connection: Redis) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn malformed_input_is_rejected_without_affecting_other_clients() {
     let cluster = Cluster::start();
     for (name, node) in [("server", &cluster.server), ("gateway", cluster.gateway())] {
@@ -158,6 +159,7 @@ fn check_unread_pipeline(node: &Node) {
 /// A connection that stalls in the middle of a command is closed. One that is idle between commands stays
 /// open.
 #[test]
+#[ignore = "make test-all"]
 fn incomplete_commands_time_out_and_use_bounded_memory() {
     let cluster = Cluster::start();
     let node = &cluster.server;

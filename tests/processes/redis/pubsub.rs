@@ -70,6 +70,7 @@ fn cpu_ticks(node: &Node) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn expensive_patterns_are_not_matched_on_network_threads() {
     let cluster = Cluster::start();
     let channel = |number: usize| format!("{}{number}", "a".repeat(1000));
@@ -96,6 +97,7 @@ fn expensive_patterns_are_not_matched_on_network_threads() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
     let mut group = Fleet::start(3, &[]);
     for signal in [Signal::KILL, Signal::STOP] {
@@ -123,6 +125,7 @@ fn failed_node_does_not_slow_publishers_and_receives_messages_after_restart() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slow_subscriber_is_disconnected() {
     let cluster = Cluster::start();
     let [mut slow, mut fast] = [(); 2].map(|()| subscribe(&cluster.server, "SUBSCRIBE news"));

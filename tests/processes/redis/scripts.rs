@@ -57,6 +57,7 @@ fn wait_for_exit(pid: i32) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn scripts_are_routed_by_their_keys_or_their_database() {
     let cluster = Cluster::start();
     let second = cluster.add_group();
@@ -84,6 +85,7 @@ fn scripts_are_routed_by_their_keys_or_their_database() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn malicious_scripts_write_nothing_and_leave_the_group_available() {
     let cluster = Cluster::start();
     let mut redis = connect(cluster.gateway());
@@ -115,6 +117,7 @@ fn malicious_scripts_write_nothing_and_leave_the_group_available() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_script_that_breaks_the_compiler_fails_alone() {
     let cluster = Cluster::start();
     for node in [cluster.gateway(), &cluster.server] {
@@ -145,6 +148,7 @@ fn a_script_that_breaks_the_compiler_fails_alone() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn hostile_scripts_need_at_most_half_of_the_native_stack() {
     let env = TestEnv::new();
     let spec = env.node_spec("server", free_port(), &[]);
@@ -173,6 +177,7 @@ fn hostile_scripts_need_at_most_half_of_the_native_stack() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
     let env = TestEnv::new();
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -205,6 +210,7 @@ fn a_compiler_holds_nothing_of_its_node_and_is_replaced_after_an_upgrade() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn looping_scripts_cause_no_election_and_no_errors_for_others() {
     let _turn = catstore_harness::heavy_test();
     let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "1s"));
@@ -272,6 +278,7 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn the_cache_evicts_the_least_recently_used_script() {
     let cluster = Cluster::start();
     let mut redis = connect(cluster.gateway());
@@ -295,6 +302,7 @@ fn the_cache_evicts_the_least_recently_used_script() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_script_is_part_of_its_transaction() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.server);
@@ -305,6 +313,7 @@ fn a_script_is_part_of_its_transaction() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn scripts_can_be_disabled() {
     let cluster = Cluster::start_with(&["--no-scripts"]);
     for node in [cluster.gateway(), &cluster.server] {

@@ -4,6 +4,7 @@ use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn statistics_count_what_was_sent() {
     let cluster = Cluster::start();
     for node in [&cluster.server, cluster.gateway()] {
@@ -48,6 +49,7 @@ fn info_counts_expiry_and_subscriptions() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_killed_waiter_takes_no_element() {
     let cluster = Cluster::start();
     for node in [&cluster.server, cluster.gateway()].repeat(20) {
@@ -103,6 +105,7 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_script_can_pass_on_a_limit_but_cannot_imitate_one() {
     let cluster = Cluster::start();
     for node in [&cluster.server, cluster.gateway()] {

@@ -18,6 +18,7 @@ fn greet(node: &Node, handshake: &str) -> (Redis, Vec<Value>) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
     let group = Fleet::start(3, &[]);
     group.wait_stable();
@@ -47,6 +48,7 @@ fn the_main_port_is_a_standalone_master_whatever_a_client_asks() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn wait_counts_the_followers_that_have_the_write() {
     let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
@@ -98,6 +100,7 @@ fn reconnect(group: &Fleet, id: usize, connections: &mut [Option<(Redis, bool)>;
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return() {
     let mut group = Fleet::start(3, &[]);
     let mut clients: [[Option<(Redis, bool)>; 3]; 10] = Default::default();
@@ -123,6 +126,7 @@ fn a_client_with_several_addresses_has_one_master_while_servers_fail_and_return(
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn an_abandoned_connection_does_not_keep_a_client_from_writing() {
     let group = Fleet::start(3, &[]);
     group.wait_stable();

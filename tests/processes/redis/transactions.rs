@@ -10,6 +10,7 @@ fn bulk(text: &str) -> Value {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn multi_key_reads_never_see_part_of_a_write() {
     let cluster = Cluster::start();
     let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
@@ -68,6 +69,7 @@ fn aborted_transaction_has_no_effect() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
     let cluster = Cluster::start();
     let value = "v".repeat(3 << 20);
@@ -86,6 +88,7 @@ fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn partial_write_is_reported_as_an_unknown_outcome() {
     let env = TestEnv::new();
     let first = env.server(&[]);
@@ -165,6 +168,7 @@ fn aborted_transaction_does_not_flush_the_database() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn messages_of_pipelined_transactions_stay_in_order_across_groups() {
     let env = TestEnv::new();
     let nodes = start_two_groups(&env);

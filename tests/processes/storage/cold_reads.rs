@@ -32,6 +32,7 @@ fn can_miss(dir: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn reads_and_writes_are_correct_while_the_page_cache_is_evicted() {
     let mut cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

@@ -11,6 +11,7 @@ use std::process::Stdio;
 const ROUNDS: u64 = 30;
 
 #[test]
+#[ignore = "make test-all"]
 fn killed_worker_keeps_every_acknowledged_write() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::from_env();

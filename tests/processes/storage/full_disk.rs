@@ -36,6 +36,7 @@ fn fill_until_rejected(ballast: &Path, worker: &Node) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn full_disk_rejects_writes_and_keeps_existing_data() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=120m") else { return };
@@ -123,6 +124,7 @@ fn full_disk_rejects_writes_and_keeps_existing_data() {
 /// After a crash, startup flushes LevelDB's recovered memtables to tables. There must be enough space for the
 /// flush even if the node kept accepting deletes until it reported a full disk.
 #[test]
+#[ignore = "make test-all"]
 fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=480m") else { return };
@@ -168,6 +170,7 @@ fn node_restarts_after_accepting_deletes_on_an_almost_full_disk() {
 
 /// A disk with free bytes but no free inodes counts as full.
 #[test]
+#[ignore = "make test-all"]
 fn inode_exhaustion_is_reported_as_disk_full() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=1g,nr_inodes=500") else { return };

@@ -69,6 +69,7 @@ fn recover_and_check(mut fleet: Fleet, workload: Workload) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn group_stays_writable_when_a_follower_disk_is_full() {
     let Some((fleet, disk)) = fleet_with_small_disk() else { return };
     make_leader(&fleet, 0);
@@ -89,6 +90,7 @@ fn group_stays_writable_when_a_follower_disk_is_full() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
     let Some((fleet, disk)) = fleet_with_small_disk() else { return };
     make_leader(&fleet, 1);
@@ -120,6 +122,7 @@ fn leader_with_a_full_disk_rejects_writes_or_steps_down() {
 
 /// The disks regain space at different times, so the leader hands over, and has no room for the receipts of the pops.
 #[test]
+#[ignore = "make test-all"]
 fn draining_full_disks_loses_no_element() {
     let _turn = catstore_harness::heavy_test();
     let mut fleet = Fleet::empty(Links::Direct);

@@ -5,6 +5,7 @@ use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Cluster, Session, counter};
 
 #[test]
+#[ignore = "make test-all"]
 fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     let cluster = Cluster::start();
     let fsyncs = || {

@@ -16,6 +16,7 @@ fn list_latency(session: &mut Session, prefix: &str) -> Duration {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn list_latency_recovers_after_mass_deletion() {
     let cluster = Cluster::start();
     // Keep a live key after the deleted range, as a real store would have.

@@ -17,6 +17,7 @@ fn bytes_read(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn stale_values_that_look_like_frame_headers_are_read_once() {
     let mut cluster = Cluster::start();
     let worker = &mut cluster.server;

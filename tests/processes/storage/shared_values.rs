@@ -7,6 +7,7 @@ use catstore_harness::{Cluster, list_files, wait_until};
 const MIB: usize = 1 << 20;
 
 #[test]
+#[ignore = "make test-all"]
 fn shared_value_is_counted_and_relocated_once() {
     let cluster = Cluster::start_with(&["--watch-history", "2s"]);
     let worker = &cluster.server;

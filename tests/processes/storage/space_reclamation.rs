@@ -37,6 +37,7 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn followers_reclaim_deleted_values_of_all_sizes() {
     let mut group = Fleet::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
@@ -70,6 +71,7 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
     let mut cluster = Cluster::start_with(&SHORT_HISTORY);
     let worker = &mut cluster.server;
@@ -81,6 +83,7 @@ fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn expired_keys_of_every_type_are_reclaimed() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
@@ -94,6 +97,7 @@ fn expired_keys_of_every_type_are_reclaimed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn full_disk_accepts_writes_again_after_its_keys_expire() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=256m") else { return };

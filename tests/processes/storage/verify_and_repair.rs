@@ -30,6 +30,7 @@ fn start_group() -> (Fleet, Vec<u8>) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
     let (mut group, large) = start_group();
     let leader = group.wait_stable();
@@ -78,6 +79,7 @@ fn corrupt_value_is_repaired_if_an_intact_replica_exists() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn elements_of_collections_are_verified_and_repaired() {
     let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();
@@ -135,6 +137,7 @@ fn corrupt_table(node: &mut Node) {
 
 /// A worker exits when it reads a corrupt table. The other members keep serving, and the worker can be replaced.
 #[test]
+#[ignore = "make test-all"]
 fn worker_with_a_corrupt_table_exits_and_can_be_replaced() {
     let (mut group, large) = start_group();
     corrupt_table(&mut group.members[1]);
@@ -182,6 +185,7 @@ fn change_row(node: &mut Node, choose: impl Fn(Vec<Vec<u8>>) -> (Vec<u8>, Option
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
     let mut group = Fleet::start(3, &[]);
     add_ranking(&group.members[0]);
@@ -223,6 +227,7 @@ fn damaged_replica_stops_only_if_a_quorum_outvotes_it() {
 
 /// A replica that is copied from a damaged one has the same damage.
 #[test]
+#[ignore = "make test-all"]
 fn intact_replica_is_not_outvoted_by_damaged_ones() {
     let mut group = Fleet::start(3, &[]);
     add_ranking(&group.members[0]);
@@ -248,6 +253,7 @@ fn key_that_has_disappeared_is_reported() {
 
 /// A fault that every replica shares must not stop any of them.
 #[test]
+#[ignore = "make test-all"]
 fn collection_that_does_not_match_its_header_is_reported() {
     let mut cluster = Cluster::start();
     add_ranking(&cluster.server);
@@ -269,6 +275,7 @@ fn rows_without_a_collection_are_reported() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn values_that_are_being_migrated_are_not_reported() {
     let env = TestEnv::new();
     let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);

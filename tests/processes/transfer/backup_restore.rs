@@ -35,6 +35,7 @@ fn restore_into_new_cluster(env: &TestEnv, archive: &str) -> Node {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn backup_during_migration_restores_into_a_new_cluster() {
     let env = TestEnv::new();
     let first = env.server(&["--move-rate", "1000000"]);
@@ -91,11 +92,13 @@ fn backup_during_migration_restores_into_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn backup_to_a_file_or_a_stream_survives_a_leader_failure() {
     check_backups_survive_a_leader_failure(&["all.tar", "-"]);
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn compressed_backup_survives_a_leader_failure() {
     check_backups_survive_a_leader_failure(&["all.tgz"]);
 }
@@ -135,6 +138,7 @@ fn check_backups_survive_a_leader_failure(targets: &[&str]) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn restore_rejects_a_corrupt_archive_and_reports_progress() {
     let env = TestEnv::new();
     let server = env.server(&[]);
@@ -170,6 +174,7 @@ fn restore_rejects_a_corrupt_archive_and_reports_progress() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn collections_are_restored_with_their_ttls_and_consumer_groups() {
     let cluster = Cluster::start();
     let mut source = Redis::connect(cluster.server.port).unwrap();
@@ -220,6 +225,7 @@ fn collections_are_restored_with_their_ttls_and_consumer_groups() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn backup_is_a_consistent_snapshot_of_collections() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
@@ -246,6 +252,7 @@ fn backup_is_a_consistent_snapshot_of_collections() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn keys_with_extreme_expiry_times_and_counters_are_restored() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
@@ -272,6 +279,7 @@ fn keys_with_extreme_expiry_times_and_counters_are_restored() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn key_that_cannot_be_restored_is_left_as_it_was() {
     let source = Cluster::start();
     let mut redis = Redis::connect(source.server.port).unwrap();
@@ -294,6 +302,7 @@ fn key_that_cannot_be_restored_is_left_as_it_was() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn restore_survives_the_failure_of_the_node_that_it_was_given() {
     let mut group = Fleet::start(3, &[]);
     let leader = group.wait_stable();

@@ -1,6 +1,6 @@
 //! `catstore backup --follow` lets any moment be restored, and never harms the cluster.
 //!
-//! `make test-backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
+//! `make qualify SUITES=backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
 
 mod branches;
 mod history;
@@ -223,6 +223,7 @@ fn record(
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
     let _turn = catstore_harness::heavy_test();
     let patient = ["--command-timeout", "60s", "--watch-history", "1s"];
@@ -348,6 +349,7 @@ fn any_moment_can_be_restored_through_kills_migrations_and_a_flush() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
     let cluster = Cluster::start();
     let env = TestEnv::new();
@@ -391,6 +393,7 @@ fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn mistakes_and_damage_get_a_clear_error_and_change_nothing() {
     let env = TestEnv::new();
     let cluster = Cluster::of(env.server(&[]), env);
@@ -448,6 +451,7 @@ fn mistakes_and_damage_get_a_clear_error_and_change_nothing() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn archiver_replaces_whatever_goes_missing() {
     let cluster = Cluster::start();
     let repository = Repository::directory(&cluster.env);
@@ -472,6 +476,7 @@ fn archiver_replaces_whatever_goes_missing() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn absent_archiver_fills_no_disk_and_starts_a_new_chain() {
     let env = TestEnv::new();
     let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=700m") else { return };
@@ -494,6 +499,7 @@ fn absent_archiver_fills_no_disk_and_starts_a_new_chain() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn archiver_holds_up_no_delete_on_a_full_disk_and_continues_afterwards() {
     let env = TestEnv::new();
     let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=400m") else { return };
@@ -516,6 +522,7 @@ fn archiver_holds_up_no_delete_on_a_full_disk_and_continues_afterwards() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn repository_leaves_the_volume_of_a_server_to_the_database() {
     let env = TestEnv::new();
     let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=480m") else { return };
@@ -540,6 +547,7 @@ fn repository_leaves_the_volume_of_a_server_to_the_database() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn archive_does_not_take_the_reserve_of_a_server_on_its_volume() {
     let env = TestEnv::new();
     let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=400m") else { return };
@@ -554,6 +562,7 @@ fn archive_does_not_take_the_reserve_of_a_server_on_its_volume() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn rollback_starts_a_new_chain_and_old_chains_expire() {
     let env = TestEnv::new();
     let mut server = env.server(&[]);
@@ -586,7 +595,7 @@ fn rollback_starts_a_new_chain_and_old_chains_expire() {
 }
 
 #[test]
-#[ignore = "takes minutes; use `make test-backup`"]
+#[ignore = "takes minutes; use `make qualify SUITES=backup`"]
 fn five_gibibytes_pass_through_processes_of_half_a_gibibyte() {
     let Some(cgroup) = Cgroup::new("memory") else { return };
     cgroup.set_limit(&(512 << 20).to_string());

@@ -114,6 +114,7 @@ fn assert_transfers(env: &TestEnv, source: &LimitedServer, target: &LimitedServe
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn keys_of_extreme_shapes_survive_every_transfer() {
     let _turn = catstore_harness::heavy_test();
     let env = TestEnv::new();
@@ -131,7 +132,7 @@ fn keys_of_extreme_shapes_survive_every_transfer() {
 }
 
 #[test]
-#[ignore = "takes gigabytes; use `make test-huge-collections`"]
+#[ignore = "takes gigabytes; use `make qualify SUITES=huge-collections`"]
 fn hash_value_of_100_mib_survives_a_migration_and_every_transfer() {
     let env = TestEnv::new();
     let value = Rng::from_env().bytes(100 * MIB);

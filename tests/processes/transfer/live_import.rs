@@ -1,6 +1,6 @@
 //! `catstore import --follow` stays in step with a real server through failures, and its cut-over loses no write.
 //!
-//! `make test-import` adds Redis 8, Valkey, a million keys and BullMQ.
+//! `make qualify SUITES=import` adds Redis 8, Valkey, a million keys and BullMQ.
 
 use catstore_harness::background::{Background, PATIENCE};
 use catstore_harness::collections::{Likeness, assert_alike};
@@ -91,6 +91,7 @@ fn assert_same_databases(source: &mut Redis, target: &mut Redis, filler: u64) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
     let filler = std::env::var("CATSTORE_TEST_KEYS").map_or(20_000, |keys| keys.parse().unwrap());
     for program in servers_to_test() {
@@ -163,6 +164,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn source_that_restarts_empty_does_not_erase_the_copy() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -203,6 +205,7 @@ fn source_that_restarts_empty_does_not_erase_the_copy() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn locked_keys_expire_only_when_the_source_says_so() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -226,6 +229,7 @@ fn locked_keys_expire_only_when_the_source_says_so() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cut_over_refuses_whatever_could_lose_a_write() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -281,6 +285,7 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -303,6 +308,7 @@ fn slow_commands_are_divided_and_a_reserved_key_stops_the_import() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn options_of_newer_servers_are_applied() {
     // A server rejects those that it lacks.
     const WRITES: &str = "MSET a abc b 1x c ~Q5z; ZADD y 1 a 2 b; ZADD z 5 b; HSET h a 1 b 2 c 3; \
@@ -348,6 +354,7 @@ fn signal_at_probe(proxy: TcpListener, port: u16, process: Pid, signal: Signal) 
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn interrupted_cut_over_leaves_the_source_serving() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -380,6 +387,7 @@ fn interrupted_cut_over_leaves_the_source_serving() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cut_over_fails_if_the_copy_differs() {
     for program in servers_to_test() {
         let cluster = Cluster::start();

@@ -1,6 +1,6 @@
 //! RDB files and `DUMP` payloads travel between catstore and real servers.
 //!
-//! `make test-import` adds Redis 8 and Valkey.
+//! `make qualify SUITES=import` adds Redis 8 and Valkey.
 
 use catstore_harness::collections::{assert_same_keys, create_samples};
 use catstore_harness::redis_client::{Redis, Value, servers_to_test, start_redis_server};
@@ -17,6 +17,7 @@ fn start_server(env: &TestEnv, program: &str, file: &Path) -> (ChildGuard, Redis
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn every_type_survives_a_round_trip_through_two_groups() {
     let env = TestEnv::new();
     let cluster = Cluster::of(env.server(&[]), env);
@@ -60,6 +61,7 @@ fn every_type_survives_a_round_trip_through_two_groups() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn redis_cli_downloads_the_databases_of_its_token() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -94,6 +96,7 @@ fn redis_cli_downloads_the_databases_of_its_token() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_large_element_is_downloaded_through_another_node() {
     if !catstore_harness::has_program("redis-cli") {
         return;
@@ -144,6 +147,7 @@ fn downloads_are_limited_and_a_failed_one_has_no_end_mark() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn dumps_are_restored_in_both_directions() {
     fn copy(from: &mut Redis, to: &mut Redis, key: &str) {
         let (Value::Bulk(payload), Value::Integer(ttl)) =

@@ -27,6 +27,7 @@ fn url(address: &str) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn imports_every_type_into_two_groups() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -66,6 +67,7 @@ fn imports_every_type_into_two_groups() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn reports_keys_that_cannot_be_imported() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -106,6 +108,7 @@ fn reports_keys_that_cannot_be_imported() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn large_list_survives_a_leader_failure() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -134,6 +137,7 @@ fn large_list_survives_a_leader_failure() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn appendonlydir_is_imported_whole_or_not_at_all() {
     let cluster = Cluster::start();
     let mut target = Redis::connect(cluster.server.port).unwrap();
@@ -181,6 +185,7 @@ fn appendonlydir_is_imported_whole_or_not_at_all() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn dry_run_names_what_catstore_lacks() {
     if !catstore_harness::has_program("redis-server") {
         return;
@@ -213,6 +218,7 @@ fn start_hostile_source(stream: Vec<u8>, is_endless: bool) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn hostile_source_gets_a_clear_error() {
     let cluster = Cluster::start();
     let start = format!("+FULLRESYNC {} 0\r\n", "a".repeat(40)).into_bytes();

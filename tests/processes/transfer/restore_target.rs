@@ -54,6 +54,7 @@ fn restore_around(cluster: &Cluster, archive: &[u8], meanwhile: impl FnOnce()) -
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
     let env = TestEnv::new();
     let cluster = Cluster::of(env.server(&[]), env);
@@ -97,6 +98,7 @@ fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn hash_whose_fields_have_all_expired_replaces_nothing() {
     let cluster = Cluster::start();
     ask(&cluster, "HSETEX sessions EX 3 FIELDS 1 old 1");
@@ -110,6 +112,7 @@ fn hash_whose_fields_have_all_expired_replaces_nothing() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn recovered_cluster_has_one_moment_new_versions_and_its_pin() {
     let lost = Cluster::start();
     ask(&lost, "SET good 1");

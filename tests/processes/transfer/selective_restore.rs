@@ -15,6 +15,7 @@ fn run(cluster: &Cluster, line: &str, exit_code: i32) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn deleted_sessions_return_and_no_other_key_changes() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();
@@ -73,6 +74,7 @@ fn deleted_sessions_return_and_no_other_key_changes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn if_absent_restores_every_type_once() {
     let source = Cluster::start();
     let target = Cluster::start();
@@ -91,6 +93,7 @@ fn if_absent_restores_every_type_once() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn key_that_is_created_while_its_backup_is_staged_is_kept() {
     let cluster = Cluster::start();
     let mut redis = Redis::connect(cluster.server.port).unwrap();

@@ -74,6 +74,7 @@ fn cli_resumes_through_other_nodes_and_after_an_outage() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
     let SplitCluster { master, worker, env } = &SplitCluster::start();
     let mut watch = WatchProcess::start(env, master, &["--key", "a", "--initial"]);
@@ -89,6 +90,7 @@ fn cli_fails_over_from_an_unresponsive_node_and_idle_stream_reports_progress() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn watchers_leave_nodes_that_are_cut_off() {
     let fleet = Fleet::split(1, 3, Links::Proxied);
     let leader = fleet.leader();

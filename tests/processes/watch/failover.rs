@@ -5,6 +5,7 @@ use catstore_harness::watch_workload::WatchWorkload;
 use catstore_harness::{Fleet, TestEnv, WAIT_TIMEOUT, fill, sleep_ms, slot_counts, wait_until};
 
 #[test]
+#[ignore = "make test-all"]
 fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
     let mut fleet = Fleet::start(3, &[]);
     let ports = fleet.ports();
@@ -28,6 +29,7 @@ fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn watchers_survive_adding_and_draining_a_group() {
     let env = TestEnv::new();
     let first = env.server(&["--move-rate", "300000"]);
@@ -65,6 +67,7 @@ fn wait_for_slots(workload: &mut WatchWorkload, ports: &[u16], expected: &[(u64,
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn watchers_survive_leader_crashes_during_a_migration() {
     let mut cluster = Fleet::start_rebalancing(&["--move-rate", "150000"]);
     fill(&cluster.members[0], 10, 500);

@@ -32,6 +32,7 @@ fn metric(node: &Node, name: &str) -> f64 {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn events_describe_changes_made_through_either_protocol() {
     let cluster = Cluster::start();
     let server = &cluster.server;
@@ -70,6 +71,7 @@ fn events_describe_changes_made_through_either_protocol() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
     let cluster = Cluster::start();
     let server = &cluster.server;
@@ -107,6 +109,7 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
     let env = TestEnv::new();
     let master = &env.master();

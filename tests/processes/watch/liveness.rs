@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 const DEADLINE: Duration = Duration::from_secs(9);
 
 #[test]
+#[ignore = "make test-all"]
 fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
     let cluster = Cluster::start();
     let gateway = cluster.gateway().port;
@@ -39,6 +40,7 @@ fn synced_event_does_not_wait_for_the_progress_timer_while_other_keys_change() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn unresponsive_group_does_not_delay_the_other_groups() {
     let cluster = Cluster::start();
     let second = cluster.add_group();
@@ -74,6 +76,7 @@ fn unresponsive_group_does_not_delay_the_other_groups() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cursor_of_an_idle_watch_keeps_up_with_writes_to_other_keys() {
     let cluster = Cluster::start();
     let mut stream = EventStream::open(cluster.gateway().port, "prefix=config/");

@@ -35,6 +35,7 @@ fn assert_expired(node: &Node, cursor: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clearing_a_group_resets_watchers() {
     let cluster = Cluster::start();
     let (mut stream, cursor) = watch_one_change(cluster.gateway());
@@ -48,6 +49,7 @@ fn clearing_a_group_resets_watchers() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn forced_promotion_resets_watchers_even_if_the_log_grows_past_the_cursor() {
     let mut cluster = SplitCluster::start();
     let mut learner = cluster.env.worker_with(&cluster.master, &["--clone", "0"]);
@@ -71,6 +73,7 @@ fn forced_promotion_resets_watchers_even_if_the_log_grows_past_the_cursor() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn cursor_expires_when_the_last_replica_with_its_history_is_removed() {
     let mut cluster = SplitCluster::start();
     let (_, cursor) = watch_one_change(&cluster.worker);
@@ -88,6 +91,7 @@ fn cursor_expires_when_the_last_replica_with_its_history_is_removed() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
     let cluster = SplitCluster::start();
     let mut second = cluster.env.worker(&cluster.master);
@@ -123,6 +127,7 @@ fn draining_a_group_expires_only_cursors_that_missed_its_changes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn value_truncated_from_the_log_is_omitted_instead_of_causing_a_reset() {
     let cluster = Cluster::start_with(&["--watch-history", "500ms"]);
     let server = &cluster.server;

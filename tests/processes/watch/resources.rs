@@ -53,6 +53,7 @@ fn catches_up(node: &Node, mut stream: EventStream, versions: &[u64]) -> bool {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn stalled_watchers_use_bounded_memory_and_block_neither_writers_nor_other_watchers() {
     const STALLED: usize = 10;
     let cluster = Cluster::start();
@@ -110,6 +111,7 @@ fn fill(disk: &Tmpfs, free: u64) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn history_neither_fills_a_small_disk_nor_causes_a_rejected_write() {
     let Some((cluster, _disk)) = start_on_disk("576m") else { return };
     let stalled = EventStream::open(cluster.server.port, QUERY);
@@ -118,6 +120,7 @@ fn history_neither_fills_a_small_disk_nor_causes_a_rejected_write() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn history_is_released_when_other_files_fill_the_disk() {
     let Some((cluster, disk)) = start_on_disk("1500m") else { return };
     let [early, late] = [(); 2].map(|()| EventStream::open(cluster.server.port, QUERY));
@@ -131,6 +134,7 @@ fn history_is_released_when_other_files_fill_the_disk() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn follower_releases_its_history_before_its_log_runs_out_of_space() {
     let Cluster { server, env, .. } = &Cluster::start();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=1500m") else { return };

@@ -64,6 +64,7 @@ fn keys_that_expired_at_the_source_do_not_reappear_at_the_target() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_purge_of_long_keys_is_split_into_steps_that_fit_an_entry() {
     let mut pair = Pair { lossy: false, ..Pair::new(5) };
     let long_key = |number: u32| format!("{number:04096}").into_bytes();

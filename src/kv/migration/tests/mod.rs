@@ -289,6 +289,7 @@ fn half() -> SlotSet {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn slots_migrate_under_writes_despite_lost_and_repeated_messages() {
     let mut finished = 0;
     for seed in 0..30 {
@@ -309,6 +310,7 @@ fn slots_migrate_under_writes_despite_lost_and_repeated_messages() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_migration_can_be_cancelled_until_the_target_owns_the_slots() {
     let mut cancelled = 0;
     let mut done = 0;
@@ -369,6 +371,7 @@ fn a_source_that_lost_its_migration_state_releases_the_migrated_slots() {
 /// The source is promoted from an old replica while the target is receiving. The target's rows then come from a
 /// lost history, so the migration is aborted, and the next one succeeds.
 #[test]
+#[ignore = "make test-all"]
 fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
     let mut tried = 0;
     for seed in 0..30 {
@@ -413,6 +416,7 @@ fn a_source_promoted_from_a_stale_replica_aborts_the_migration() {
 
 /// A record that changed just before the freeze becomes corrupt, so the target can never receive it.
 #[test]
+#[ignore = "make test-all"]
 fn a_corrupt_record_does_not_keep_slots_frozen() {
     let mut tried = 0;
     for seed in 0..30 {
@@ -458,6 +462,7 @@ fn a_corrupt_record_does_not_keep_slots_frozen() {
 
 /// A write from just before the freeze cannot be delivered.
 #[test]
+#[ignore = "make test-all"]
 fn a_freeze_times_out() {
     let mut tried = 0;
     for seed in 0..30 {

@@ -2,7 +2,7 @@
 //! slot must never be served by two groups, and must end up being served by its owner in the topology.
 
 use super::*;
-use crate::api::{NodeEntry, WorkerReport};
+use crate::api::{NodeEntry, RaftRole, WorkerReport};
 use crate::cluster::planning::{GroupReports, next_commands};
 use crate::cluster::topology::{GroupEntry, Topology, TopologyCommand, TopologyReply};
 use crate::kv::model::migrations::{Migrations, OutPhase, TransferPosition};
@@ -183,7 +183,7 @@ impl World {
             let leader = WorkerReport {
                 index: group as u32,
                 group: group as u32,
-                role: "leader".into(),
+                role: Some(RaftRole::Leader),
                 slots: published.slots.assigned_slots(),
                 migration: self.migrators[group].progress(migrations, 0),
                 last_outgoing_migration: migrations.done(),
@@ -356,6 +356,7 @@ fn table(group: u32, slots: &SlotSet) -> SlotTable {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn each_slot_has_one_owner_across_promotions() {
     let mut promotions = 0;
     for seed in 0..25 {

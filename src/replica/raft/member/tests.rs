@@ -679,6 +679,7 @@ fn golden_election_and_recovery() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn failover_takes_one_election_timeout() {
     let is_slow = |&(seed, is_behind): &(u64, bool)| {
         let mut group = Group::converged_with(3, |config| MemberConfig { seed, ..config });

@@ -109,6 +109,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(8))]
 
     #[test]
+    #[ignore = "make test-all"]
     fn rows_match_a_model_while_snapshots_come_and_go(rounds in prop::collection::vec((writes(), 0..KEYS), 10)) {
         let dir = tempfile::tempdir().unwrap();
         let database = open(dir.path());

@@ -98,6 +98,7 @@ fn a_token_starts_in_its_database_and_is_known_by_its_name() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn channels_belong_to_the_database() {
     let cluster = Cluster::start();
     let gateway = cluster.gateway();

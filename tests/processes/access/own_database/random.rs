@@ -332,12 +332,14 @@ fn attack_from(own: &str) {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn a_token_reaches_nothing_of_another_database() {
     attack_from("16");
 }
 
 /// The names of database 0 are stored keys, so it can spell those of every other database.
 #[test]
+#[ignore = "make test-all"]
 fn a_token_of_database_0_reaches_nothing_of_another_database() {
     attack_from("0");
 }

@@ -92,6 +92,7 @@ fn run_bystander(mut rng: Rng, ports: &[u16], end: Instant) -> usize {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn extreme_requests_do_not_disturb_the_group() {
     let mut rng = Rng::from_env();
     let seconds =

@@ -23,6 +23,7 @@ fn follow_advice(repository: &Repository<'_>, message: &str, position: usize, no
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
     let env = TestEnv::new();
     let master = env.master();
@@ -61,6 +62,7 @@ fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
     for is_behind in [false, true] {
         let env = TestEnv::new();
@@ -97,6 +99,7 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn clone_and_original_get_a_branch_each() {
     let env = TestEnv::new();
     let mut server = env.server(&[]);
@@ -128,6 +131,7 @@ fn clone_and_original_get_a_branch_each() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn restored_cluster_continues_the_repository_with_its_retention() {
     let env = TestEnv::new();
     let old = env.server(&[]);
@@ -158,6 +162,7 @@ fn restored_cluster_continues_the_repository_with_its_retention() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn original_does_not_get_the_keys_of_a_drill_unasked() {
     let env = TestEnv::new();
     let original = env.server(&[]);
@@ -174,6 +179,7 @@ fn original_does_not_get_the_keys_of_a_drill_unasked() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn restore_asks_if_a_database_may_have_had_another_owner() {
     let env = TestEnv::new();
     let server = env.server(&[]);

@@ -6,6 +6,7 @@ use catstore_harness::{TestEnv, wait_until};
 use serde_json::json;
 
 #[test]
+#[ignore = "make test-all"]
 fn history_shows_writes_through_links_a_migration_and_a_flush() {
     let env = TestEnv::new();
     let patient = ["--command-timeout", "60s"];

@@ -9,6 +9,7 @@ use std::fs;
 use std::path::Path;
 
 #[test]
+#[ignore = "make test-all"]
 fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
     let Fleet { members: servers, env, .. } = Fleet::start(3, &[]);
     let repository = Repository::directory(&env);
@@ -37,6 +38,7 @@ fn group_that_gets_slots_before_its_first_object_leaves_no_gap() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn older_base_replaces_a_damaged_one() {
     let cluster = Cluster::start();
     let repository = Repository::directory(&cluster.env);
@@ -57,7 +59,7 @@ fn older_base_replaces_a_damaged_one() {
 }
 
 #[test]
-#[ignore = "needs S3; use `make test-backup`"]
+#[ignore = "needs S3; use `make qualify SUITES=backup`"]
 fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
     let cluster = Cluster::start();
     let master = cluster.server.address();

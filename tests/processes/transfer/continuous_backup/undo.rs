@@ -58,6 +58,7 @@ fn find_window(cluster: &Cluster) -> [String; 2] {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn bad_deploy_is_found_and_undone_and_later_writes_are_kept() {
     let cluster = Cluster::start_with(&["--command-timeout", "60s"]);
     cluster.run(&["database", "set", "1", "--name", "shop"]).assert_exit(0);
@@ -169,6 +170,7 @@ fn wrong_ttls_are_undone_and_clients_notice_the_writes() {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn window_that_the_repository_does_not_cover_is_refused() {
     let cluster = Cluster::start();
     let server = &cluster.server;

@@ -288,6 +288,7 @@ fn grow(key: &str, key_type: &str, count: usize) -> String {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn undo_agrees_with_the_model_through_flushes_migrations_races_and_kills() {
     let _turn = catstore_harness::heavy_test();
     let patient = ["--command-timeout", "60s"];
