@@ -18,7 +18,7 @@ jobs:
         with:
           persist-credentials: false
       - id: list
-        run: echo "suites=$(scripts/qualify --list | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
+        run: echo "suites=$(scripts/qualify names | jq -Rnc '[inputs]')" >>"$GITHUB_OUTPUT"
 
   qualify:
     name: ${{ matrix.suite }}
@@ -37,7 +37,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # test-upgrade builds an earlier revision.
+          # The suite `upgrade` builds an earlier revision.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
       - uses: mamba-org/setup-micromamba@v2

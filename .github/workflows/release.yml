@@ -27,7 +27,7 @@ jobs:
         run: |
           sudo apt-get update -q
           sudo apt-get install -y -q debian-archive-keyring
-          sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" make test-dist
+          sudo --preserve-env env "HOME=$HOME" "PATH=$PATH" make qualify SUITES=dist
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

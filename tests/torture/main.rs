@@ -1,5 +1,5 @@
 //! Long-running tests on real processes. Each has a make target, and runs the binary at the absolute path in
-//! `CATSTORE_BIN` if that is set. This file holds the fault-injection test, `make torture`.
+//! `CATSTORE_BIN` if that is set. This file holds the fault-injection test, `make qualify SUITES=torture`.
 //!
 //! HTTP and Redis clients use three servers for `TORTURE_MINUTES`, while the servers are
 //! killed, suspended, slowed down and partitioned at random. Each key's history must be linearizable, no acknowledged
@@ -31,7 +31,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const SLOW_PHASE: Duration = Duration::from_secs(30);
 
 #[test]
-#[ignore = "runs for TORTURE_MINUTES (default 15); use `make torture`"]
+#[ignore = "runs for TORTURE_MINUTES (default 15); use `make qualify SUITES=torture`"]
 fn history_is_linearizable_under_random_faults() {
     let minutes = measure::setting("TORTURE_MINUTES", DEFAULT_MINUTES);
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);

@@ -1,5 +1,5 @@
 //! Measures a real master that manages `GROUP_COUNT` groups of three simulated workers: 1,000 in
-//! `make test-many-groups`, and 2 in `make test`, so that the workers keep up with the protocol.
+//! `make qualify SUITES=many-groups`, and 2 in `make test-all`, so that the workers keep up with the protocol.
 //!
 //! Each worker has its own connection, registers, and sends a heartbeat every second. Migrations complete as soon
 //! as the source learns of them. The number of groups doubles whenever the slots are balanced, because a group

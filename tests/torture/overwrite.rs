@@ -1,5 +1,5 @@
 //! Checks that disk usage stays proportional to the data size while the data is overwritten at full speed. Run it
-//! with `make test-overwrite`.
+//! with `make qualify SUITES=overwrite`.
 //!
 //! | Variable | Default | Meaning |
 //! |---|---|---|
@@ -65,7 +65,7 @@ impl Values {
 }
 
 #[test]
-#[ignore = "writes six times OVERWRITE_GIB (default 10); use `make test-overwrite`"]
+#[ignore = "writes six times OVERWRITE_GIB (default 10); use `make qualify SUITES=overwrite`"]
 fn disk_use_is_bounded_while_data_is_overwritten() {
     let size = (setting("OVERWRITE_VALUE_KIB", 16.0) * 1024.0) as usize;
     let count = (setting("OVERWRITE_GIB", 10.0) * 1024.0 * MIB) as usize / size;

@@ -1,4 +1,4 @@
-//! A soak test of three servers under a mixed load. Run it with `make soak`.
+//! A soak test of three servers under a mixed load. Run it with `make qualify SUITES=soak`.
 //!
 //! The group's leader, a follower and the masters' leader are killed in turn. No acknowledged write may be lost,
 //! watchers must converge to the store's contents, `catstore verify` must pass, and resource use must level off.
@@ -41,7 +41,7 @@ const MIN_DURATION_TO_LEVEL_OFF: Duration = Duration::from_secs(30 * 60);
 const WATCHED: &str = "watched/";
 
 #[test]
-#[ignore = "runs for SOAK_MINUTES (default 60); use `make soak`"]
+#[ignore = "runs for SOAK_MINUTES (default 60); use `make qualify SUITES=soak`"]
 fn nothing_is_lost_and_resources_level_off() {
     let duration = Duration::from_secs_f64(60.0 * setting("SOAK_MINUTES", 60.0));
     let csv =
