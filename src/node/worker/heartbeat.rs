@@ -344,10 +344,13 @@ fn apply_delta(worker: &Worker, delta: &TopologyDelta) -> bool {
 
 /// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
 fn update_topology(worker: &Worker, topology: &Topology) {
+    // The disk comes first. A node confirms the version of its routes, and a revoked token must stay so after a restart.
+    if topology.version() > worker.shared.routes.version()
+        && let Some(info) = worker.store.info()
+    {
+        save_topology(&info.data, topology);
+    }
     if worker.shared.adopt(topology) {
-        if let Some(info) = worker.store.info() {
-            save_topology(&info.data, topology);
-        }
         worker.apply_view();
         worker.migration.wakeup.wake();
     }
