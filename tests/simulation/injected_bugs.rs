@@ -178,9 +178,12 @@ const MAX_SEEDS: usize = 1000;
 #[test]
 #[ignore = "takes minutes; use `make qualify SUITES=injected-bugs`"]
 fn every_injected_bug_is_detected() {
+    let only = std::env::var("BUG").ok();
+    let is_selected = |bug: Bug| only.as_ref().is_none_or(|name| *name == format!("{bug:?}"));
+    assert!(BUGS.iter().any(|(bug, _)| is_selected(*bug)), "BUG names no injected bug");
     runner::on_all_cores(0..BUGS.len() as u64, |number| {
         let (bug, profile_name) = BUGS[number as usize];
-        if std::env::var("BUG").is_ok_and(|only| only != format!("{bug:?}")) {
+        if !is_selected(bug) {
             return;
         }
         // For the rarest bugs, start at a seed that detected them before.
