@@ -39,7 +39,7 @@ suite backup root 'Restore 50 moments and 5 GiB from a bucket that fails (needs 
     scripts/setup backup
     export CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_ROUNDS=20 CATSTORE_TEST_S3="$PWD/target/seaweedfs/bin/weed"
     rust_test processes continuous_backup:: --test-threads 1'
-suite web-ui anyone 'Test the console in Chromium; SCREENSHOT_DIR=docs saves a screenshot' '
+suite web-ui anyone 'Test the console in Chromium; SCREENSHOT_DIR=target saves a new page.png' '
     use_binary
     scripts/setup web-ui
     "$(scripts/install-python-tool playwright==1.66.1)/python" -m tests.page.page ${SCREENSHOT_DIR:-}'
