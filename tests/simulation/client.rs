@@ -150,6 +150,7 @@ impl World {
             Some(Response::Executed { response, relayed_to }) => {
                 match response.stop {
                     Some(Stop::NotOwner { .. }) => self.sys.count("request sent to wrong group"),
+                    Some(Stop::Whole) => self.sys.count("shares joined"),
                     Some(Stop::Yield) => self.sys.count("pipeline yielded"),
                     Some(Stop::Blocked { .. }) => self.sys.count("blocking command renewed"),
                     Some(Stop::Retry(_) | Stop::Throttled) => {

@@ -74,6 +74,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "script executed",
     "serializable history",
     "set has rows",
+    "shares joined",
     "slots moved on from their new owner",
     "snapshot chunk corrupted",
     "snapshot installed",

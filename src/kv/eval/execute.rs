@@ -39,7 +39,12 @@ pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
         return Ok(txn.caller().check_role(Role::Admin)?);
     }
     txn.caller().check_role(if transaction.is_read_only() { Role::Read } else { Role::Write })?;
-    Ok(txn.environment.applied.check_adopted()?)
+    txn.environment.applied.check_adopted()?;
+    // The sender has split a command by outdated routes, which must not cost the command its atomicity.
+    if transaction.atomicity == Atomicity::Share && txn.slots().is_whole(0) {
+        return Err(Failure::Whole);
+    }
+    Ok(())
 }
 
 /// Makes `txn` notice if `transaction` uses database 0 as a whole; see [`Txn::take_whole_use`].
@@ -114,7 +119,7 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
             reply.unshare();
         }
         match (transaction.atomicity, reply) {
-            (Atomicity::Atomic | Atomicity::PerGroup, reply) => replies.push(reply),
+            (Atomicity::Atomic | Atomicity::PerGroup | Atomicity::Share, reply) => replies.push(reply),
             (Atomicity::AllOrNothing, Reply::Error(error)) => {
                 // The holder of a lock sends thousands of commands at a time.
                 if txn.held_lock.is_some()
@@ -155,6 +160,7 @@ impl Response {
                 let departure = departure.filter(|departure| departure.slots.contains(slot)).map(Box::new);
                 self.stop = Some(Stop::NotOwner { slot, departure });
             }
+            Err(Failure::Whole) => self.stop = Some(Stop::Whole),
             Err(Failure::Throttled) => self.stop = Some(Stop::Throttled),
             Err(Failure::Retry(error)) => self.stop = Some(Stop::Retry(error)),
             Err(failure @ (Failure::NeedsFullBudget | Failure::NeedsLog | Failure::Storage(_))) => {

@@ -135,18 +135,20 @@ pub enum Atomicity {
     /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
     #[default]
     Atomic,
-    /// The transaction is one command that [can be scattered](Command::scatter), or one group's share of it.
+    /// The transaction is one command that [can be scattered](Command::scatter), or the commands that it was scattered into.
     PerGroup,
     /// All keys must belong to one group, and a command that fails rolls back the whole transaction. The outcome has
     /// no replies, so it is always small enough to be remembered for a request ID.
     AllOrNothing,
+    /// One group's share of a `PerGroup` transaction. A group that has all of database 0 does not execute it.
+    Share,
 }
 
 impl Atomicity {
     /// Returns whether the transaction may be split across groups.
     pub fn allows_split(self) -> bool {
         match self {
-            Atomicity::PerGroup => true,
+            Atomicity::PerGroup | Atomicity::Share => true,
             Atomicity::Atomic | Atomicity::AllOrNothing => false,
         }
     }

@@ -63,6 +63,9 @@ pub enum Stop {
         /// Where the slot has gone, if it left in the group's latest migration.
         departure: Option<Box<Departure>>,
     },
+    /// The next transaction is a [share](super::request::Atomicity::Share), but the group has all of database 0. Submit
+    /// the shares together.
+    Whole,
     /// A slot is frozen, or a value is being repaired. Submit the rest again after a backoff.
     Retry(Error),
     /// Like `Retry`, but the group is working off a backlog, so waiting for it is not a failure.
@@ -82,6 +85,7 @@ impl Stop {
         match self {
             Stop::Yield => Error::new(ErrorCode::Overloaded, "too many expensive writes are in progress"),
             Stop::NotOwner { slot, .. } => not_owner(slot),
+            Stop::Whole => Error::new(ErrorCode::Moved, "database 0 is no longer spread"),
             Stop::Retry(error) => error,
             Stop::Throttled => Error::new(
                 ErrorCode::Migrating,

@@ -15,6 +15,8 @@ pub enum Failure {
     AbortAfterCleanup(Error),
     /// The group does not own this slot.
     NotOwner(u16),
+    /// The transaction is a share of a command, but the group has the whole database.
+    Whole,
     /// The transaction may succeed after a backoff. Later transactions in the same request must wait for it.
     Retry(Error),
     /// The transaction must wait until a migration or eviction has caught up, or disk space has been released.
@@ -37,6 +39,7 @@ impl Failure {
             | Failure::Storage(error) => error,
             Failure::Command(_)
             | Failure::NotOwner(_)
+            | Failure::Whole
             | Failure::Throttled
             | Failure::NeedsFullBudget
             | Failure::NeedsLog => Error::new(ErrorCode::Internal, format!("unexpected failure: {self:?}")),

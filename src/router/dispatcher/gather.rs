@@ -36,6 +36,11 @@ impl GatherState {
         self.unfinished_shares = self.unfinished_shares + count - 1;
     }
 
+    /// Records that one share has become part of another.
+    pub(super) fn remove_share(&mut self) {
+        self.unfinished_shares -= 1;
+    }
+
     pub(super) fn finish_share(
         &mut self,
         reply_indices: &[usize],

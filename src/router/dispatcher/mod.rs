@@ -10,6 +10,7 @@
 //! |---|---|
 //! | results | continues after them, and restarts the timeout |
 //! | [`Stop::NotOwner`] | follows the redirect, or waits for newer routes |
+//! | [`Stop::Whole`] | joins the shares of scattered commands, and sends all of database 0 to that group |
 //! | [`Stop::Retry`], or there is no leader | backs off and retries until the timeout |
 //! | [`Stop::Throttled`] | backs off, and restarts the timeout |
 //! | [`Stop::Blocked`] | sends the blocking command again, until its own timeout |
@@ -33,7 +34,7 @@ use self::sessions::Session;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
-use crate::api::slots::SlotTable;
+use crate::api::slots::{SlotTable, database_slots};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::receipts::{ReceiptId, decode_results};
 use crate::kv::{Atomicity, Command, Outcome, Request, Response, Stop, Transaction};
@@ -516,6 +517,10 @@ impl Dispatcher {
                 index += 1;
                 continue;
             }
+            if part.transaction.atomicity == Atomicity::Share && self.redirects.is_whole(0) {
+                self.join_shares(index);
+                continue;
+            }
             let size = part.transaction.size();
             if bytes + size > limits.request_bytes && !portions.is_empty() {
                 break;
@@ -593,7 +598,7 @@ impl Dispatcher {
             let group = command.slots().next().and_then(|slot| self.owner(slot, routes));
             let share = shares.entry(group).or_insert_with(|| {
                 let transaction = Transaction {
-                    atomicity: Atomicity::PerGroup,
+                    atomicity: Atomicity::Share,
                     leaves_no_mark: transaction.leaves_no_mark,
                     ..Transaction::default()
                 };
@@ -609,6 +614,25 @@ impl Dispatcher {
         for (offset, share) in shares.into_values().enumerate() {
             self.parts.insert(index + offset, share);
         }
+    }
+
+    /// Moves the commands of the other unfinished shares of a transaction into its first one, which is at `index`.
+    fn join_shares(&mut self, index: usize) {
+        let position = self.parts[index].position;
+        while let Some(share) = self.parts.get(index + 1)
+            && share.position == position
+            && let Some(share) = self.parts.remove(index + 1)
+        {
+            if share.is_finished {
+                continue;
+            }
+            self.parts[index].transaction.commands.extend(share.transaction.commands);
+            self.parts[index].reply_indices.extend(share.reply_indices);
+            if let ResultState::Gathering(gather_state) = &mut self.results[position - self.delivered] {
+                gather_state.remove_share();
+            }
+        }
+        self.parts[index].transaction.atomicity = Atomicity::PerGroup;
     }
 
     fn store_gather_state(&mut self, result_index: usize, gather_state: Box<GatherState>) {
@@ -849,6 +873,11 @@ impl Dispatcher {
                 } else {
                     lane.back_off(moved(), now, deadline);
                 }
+            }
+            Some(Stop::Whole) => {
+                self.needs_route_refresh = true;
+                self.redirects.assign(&database_slots(0), group);
+                self.lane(group).redirected(now, deadline);
             }
             Some(Stop::Blocked { rank, resolved }) => self.continue_wait(rank, resolved),
             Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),

@@ -433,6 +433,28 @@ fn pipeline_follows_a_whole_database_in_order() {
 }
 
 #[test]
+fn command_that_was_split_by_an_old_view_runs_whole_in_a_whole_database() {
+    let mut transactions_with_effect = Vec::new();
+    let results = TestNode::new(&["b"]).run(vec![delete(&["a", "b", "c"])], |attempt, _| {
+        let transaction = &attempt.request.transactions[0];
+        if attempt.group == 0 {
+            return executed_prefix(
+                attempt,
+                0,
+                Some(Stop::NotOwner { slot: key("a").slot(), departure: None }),
+            );
+        }
+        if transaction.atomicity == Atomicity::Share {
+            return executed_prefix(attempt, 0, Some(Stop::Whole));
+        }
+        transactions_with_effect.push(transaction.keys().count());
+        executed(attempt)
+    });
+    assert_eq!(results[0].as_ref().unwrap(), &Outcome::Executed(smallvec![Reply::Integer(3)]));
+    assert_eq!(transactions_with_effect, [3]);
+}
+
+#[test]
 fn departure_that_the_view_has_recorded_is_not_followed() {
     let mut node = TestNode::new(&[]);
     node.view.next_migration_id = 3;
