@@ -134,6 +134,8 @@ pub enum Method {
     Ask,
     /// Asks a leader how much of its log the followers have.
     Copies,
+    /// Asks a worker for a newer topology.
+    NewerTopology,
 }
 
 impl Method {
@@ -164,6 +166,7 @@ impl Method {
         Method::Claims,
         Method::Ask,
         Method::Copies,
+        Method::NewerTopology,
     ];
 }
 

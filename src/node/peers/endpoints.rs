@@ -9,7 +9,7 @@ use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
     HeartbeatReply, HeartbeatRequest, RecoveryReport, RegisterReply, RegisterRequest,
 };
-use crate::cluster::topology::SavedDatabases;
+use crate::cluster::topology::{SavedDatabases, Topology};
 use crate::encoding::codec::Blob;
 use crate::kv::TargetState;
 use crate::kv::migration::Step;
@@ -69,6 +69,8 @@ endpoints! {
     Claims on Control: Vec<ClientId> => Vec<Option<ClaimState>>;
     /// Returns the progress of a group, if the node is certain to be its leader.
     Copies on Wait: u32 => Option<LogProgress>;
+    /// Fetches a worker's cached topology, if that is newer than the given version.
+    NewerTopology on Control: (u64, u64) => Json<Option<Topology>>;
 }
 
 /// How much of a leader's log the other voters have.

@@ -12,9 +12,9 @@ use super::master::requests;
 use super::monitoring::health;
 use super::monitoring::reports::own_part;
 use super::peers::endpoints::{
-    Admin, Announce, Claims, Copies, Digest, Heartbeat, Identification, Identify, Migrate, RaftAppend,
-    RaftControl, RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row, SnapshotChunk,
-    SnapshotChunkRequest,
+    Admin, Announce, Claims, Copies, Digest, Heartbeat, Identification, Identify, Migrate, NewerTopology,
+    RaftAppend, RaftControl, RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row,
+    SnapshotChunk, SnapshotChunkRequest,
 };
 use super::shared::founding;
 use super::storage::{Lifecycle, has_current_state};
@@ -23,6 +23,7 @@ use crate::clock::Instant;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{GaugeGuard, blocking, offload};
+use crate::node::storage::bootstrap::read_topology;
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest, TokenKey};
 use crate::store::identity::NodeKind;
 use crate::telemetry::latency::micros;
@@ -278,6 +279,12 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
             RpcReply::new::<Heartbeat>(&Json(requests::heartbeat(&*node.master()?, request)?))
         }
         Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
+        Method::NewerTopology => {
+            let is_newer = node.shared.routes.version() > request.decode::<NewerTopology>()?;
+            let data = node.info().filter(|_| is_newer).map(|info| info.data.clone());
+            let topology = blocking(move || Ok(data.and_then(|data| read_topology(&data)))).await?;
+            RpcReply::new::<NewerTopology>(&Json(topology))
+        }
         Method::Identify => RpcReply::new::<Identify>(&Json(identify(node, request.decode::<Identify>()?))),
         Method::Announce => RpcReply::new::<Announce>(&founding::announce(&node.shared)),
         Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),

@@ -8,6 +8,7 @@ use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest
 use crate::cluster::shards::SETTLE_TIME;
 use crate::cluster::topology::{Topology, TopologyDelta};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::peers::endpoints::NewerTopology;
 use crate::node::shared::known_addresses::{self, KnownAddresses};
 use crate::node::shared::registration::{excluded_master_error, is_rejection, register, union};
 use crate::node::shared::{Exit, spawn_thread};
@@ -20,7 +21,7 @@ use crate::store::identity::NodeKind;
 use crate::telemetry::stderr;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -29,6 +30,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between heartbeats, which limits their rate when they are triggered early.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long another worker may delay the next heartbeat.
+const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a master's report on the other workers counts as current. It covers two rounds that each wait for an
 /// unresponsive master.
 const LIVENESS_LIFETIME: Duration = Duration::from_secs(4);
@@ -49,6 +52,8 @@ pub struct Heartbeat {
     liveness_at: Mutex<Option<Instant>>,
     /// When the worker learned that its group has been dissolved.
     dissolved_at: OnceLock<Instant>,
+    /// How often another worker has been asked for the topology.
+    peers_asked: AtomicUsize,
 }
 
 /// The leaders, voters and live workers from the last reply that included them.
@@ -285,7 +290,10 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
             Err(error) => outcome = outcome.or(Err(Error::new(ErrorCode::Unreachable, error.to_string()))),
         }
     }
-    let Some(reply) = from_leader else { return outcome };
+    let Some(reply) = from_leader else {
+        ask_a_peer_for_the_topology(worker);
+        return outcome;
+    };
     match reply.rejection {
         Some(_) if reply.is_drained && reply.is_displaced => {
             log::info!(
@@ -325,6 +333,25 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
         None => {}
     }
     Ok(reply.must_register)
+}
+
+/// Catches up with the changes that this worker missed before the masters lost their leader. Without them, it could
+/// not find a database that has moved. Each call asks the next worker.
+fn ask_a_peer_for_the_topology(worker: &Worker) {
+    let view = worker.shared.view();
+    let members = view.groups.iter().flat_map(|group| &group.members);
+    let peers: Vec<_> = members.filter(|member| Some(member.index) != worker.index()).collect();
+    if view.forming || peers.is_empty() {
+        return;
+    }
+    let turn = worker.heartbeat.peers_asked.fetch_add(1, Ordering::Relaxed);
+    let address = &peers[turn % peers.len()].address;
+    let reply = worker.shared.peers.call::<NewerTopology>(address, &view.version(), PEER_TIMEOUT);
+    if let Ok(Json(Some(topology))) = reply
+        && topology.cluster == view.cluster
+    {
+        update_topology(worker, &topology);
+    }
 }
 
 /// Returns whether the worker has never held a replica.
