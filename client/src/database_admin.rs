@@ -111,6 +111,16 @@ impl Client {
         Ok(self.ask_again(number, progress.unconfirmed))
     }
 
+    /// Like [`Client::describe_database`], after a short wait for every node to learn where the database is, and its
+    /// settings. The result names the nodes that have not confirmed that.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::describe_database`].
+    pub fn await_database(&self, number: u8) -> Result<DatabaseProgress> {
+        self.ask_masters(&NodeRequest::idempotent(Method::GET, format!("/databases/{number}?wait=true")))
+    }
+
     /// Returns the settings and the hashed tokens of all databases, for a backup. Their format is not a stable interface.
     ///
     /// # Errors
@@ -174,9 +184,8 @@ impl Client {
     /// Returns those of the `unconfirmed` nodes that do not confirm at a second attempt either. One master that hangs can
     /// delay the heartbeats of all nodes for longer than a request waits.
     fn ask_again(&self, number: u8, mut unconfirmed: Vec<String>) -> Vec<String> {
-        let request = NodeRequest::idempotent(Method::GET, format!("/databases/{number}?wait=true"));
         if !unconfirmed.is_empty()
-            && let Ok(progress) = self.ask_masters::<DatabaseProgress>(&request)
+            && let Ok(progress) = self.await_database(number)
         {
             unconfirmed.retain(|address| progress.unconfirmed.contains(address));
         }

@@ -348,6 +348,8 @@ pub fn wait_until_settled(client: &Client, number: u8) -> Result<DatabaseProgres
             format!("the change is saved, but the move is pending: {obstacle}"),
         ));
     }
+    // The operator may stop the previous group next. A node that misses this learns of the move a moment later.
+    let _ = client.await_database(number);
     Ok(current)
 }
 
