@@ -4,7 +4,7 @@ use super::master::Master;
 use super::shared::Shared;
 use super::storage::Lifecycle;
 use super::worker::Worker;
-use crate::api::ClusterView;
+use crate::api::{ClusterView, NodeKind};
 use crate::clock::Instant;
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
@@ -12,7 +12,6 @@ use crate::kv::changes::CursorKey;
 use crate::kv::{self, Keyspace};
 use crate::replica::Replica;
 use crate::router::{self, WorkerIdentity};
-use crate::store::identity::NodeKind;
 use parking_lot::{Mutex, RwLock};
 use std::sync::Arc;
 

@@ -10,12 +10,11 @@ use super::master::start::{begin_anew, initialize_recovered, join_patiently, ser
 use super::shared::Shared;
 use super::shared::registration::{is_rejection, union};
 use super::storage::{CloseReason, Lifecycle as _};
-use crate::api::Quarantine;
+use crate::api::{NodeKind, Quarantine};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::parallel::parallel_map;
 use crate::store::data_dir::DataDir;
-use crate::store::identity::NodeKind;
 use std::sync::Arc;
 use std::time::Duration;
 

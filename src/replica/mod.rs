@@ -82,7 +82,6 @@ pub use machine::{
     Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
 pub use raft::clock::GroupTime;
-pub use raft::core::RaftRole;
 pub use raft::history::HistoryLimits;
 pub use raft::member::BUSY_GRACE_MS;
 pub use raft::outputs::Probation;

@@ -2,7 +2,7 @@
 //! atomically.
 
 use super::fs_util;
-pub use crate::api::NodeKind;
+use crate::api::NodeKind;
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::random_u64;
 use crate::version::{NEWEST_VERSION, OLDEST_VERSION};

@@ -84,15 +84,14 @@ fn make_targets_exist() {
 }
 
 #[test]
-fn qualify_runs_every_long_suite() {
-    let makefile = read("Makefile");
-    let script = read("scripts/qualify");
-    let listed = script.split_once("all=(").unwrap().1.split_once(')').unwrap().0;
-    let help = makefile.split_once("make qualify").unwrap().1.split_once("'Benchmarks:'").unwrap().0;
-    let suites = names_after(help, "'  make ");
-    assert_eq!(listed.split_whitespace().collect::<BTreeSet<_>>(), suites);
-    for name in names_after(&makefile, "\ntest-") {
-        assert!(suites.contains(&*format!("test-{name}")), "`make help` does not list test-{name}");
+fn long_suites_exist() {
+    let table = read("tests/suites.sh");
+    let suites = names_after(&table, "\nsuite ");
+    for document in documents() {
+        for name in names_after(&read(&document), "make qualify SUITES=") {
+            let exists = suites.contains(name) || matches!(name, "list" | "NAME" | "");
+            assert!(exists, "{} mentions the unknown suite {name}", document.display());
+        }
     }
 }
 

@@ -22,13 +22,13 @@ use catstore::internals::kv::{
     Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
     Stop, StringCommand, Transaction,
 };
+use catstore::internals::replica::Leader;
 use catstore::internals::replica::raft::envelope::MASTERS;
-use catstore::internals::replica::{Leader, RaftRole};
 use catstore::internals::router::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
     PeerHints, PortionLimits, Routes, Sessions, WorkerIdentity,
 };
-use catstore_client::api::ClusterView;
+use catstore_client::api::{ClusterView, RaftRole};
 use catstore_client::error::{Error, ErrorCode};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -9,9 +9,8 @@ use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
 use catstore::internals::kv::migration::{Inputs, Migrator, MigratorAction, Step, read_chunk};
 use catstore::internals::kv::{InternalCommand, Reply, Request, TargetState};
-use catstore::internals::replica::RaftRole;
 use catstore::internals::replica::raft::core::TICK_MS;
-use catstore_client::api::{DatabaseSettings, MigrationProgress, MigrationTask};
+use catstore_client::api::{DatabaseSettings, MigrationProgress, MigrationTask, RaftRole};
 use std::collections::BTreeMap;
 
 /// The migration assignments that a worker last received from the masters. They survive restarts.

@@ -12,10 +12,10 @@ use catstore::internals::cluster::reports::is_still_needed;
 use catstore::internals::cluster::topology::{GroupHealth, Topology, TopologyCommand, TopologyReply};
 use catstore::internals::kv;
 use catstore::internals::node::topology::{self, TopologyMachine};
+use catstore::internals::replica::StateMachine;
 use catstore::internals::replica::raft::envelope::{MASTERS, Run, Sender};
-use catstore::internals::replica::{RaftRole, StateMachine};
 use catstore_client::api::slots::SlotTable;
-use catstore_client::api::{ClusterView, NodeEntry, NodeState, WorkerReport};
+use catstore_client::api::{ClusterView, NodeEntry, NodeState, RaftRole, WorkerReport};
 use catstore_client::error::Result;
 use std::collections::BTreeMap;
 

@@ -14,10 +14,9 @@ use catstore::internals::kv::{
     self, ChunkedValue, Command, Keyspace, Limits, Outcome, ReadBudget, ReadProgress, Reply, Stop,
     StringCommand, Transaction, ValueData,
 };
-use catstore::internals::replica::{
-    BatchContext, Effort, Evaluator, RaftRole, Snapshot, StateMachine, Ticket,
-};
+use catstore::internals::replica::{BatchContext, Effort, Evaluator, Snapshot, StateMachine, Ticket};
 use catstore::internals::store::record::checksum;
+use catstore_client::api::RaftRole;
 use catstore_client::error::{Error, ErrorCode, Result};
 use std::sync::Arc;
 

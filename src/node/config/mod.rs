@@ -5,10 +5,10 @@ pub mod certificate_names;
 pub(super) mod tls;
 pub mod tokens;
 
+use crate::api::NodeKind;
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
-use crate::store::identity::NodeKind;
 use address::is_loopback;
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -2,12 +2,11 @@
 //! those that are down. The reset of a group also need not wait for a member that runs without its data.
 
 use super::Master;
-use crate::api::{Absence, AbsenceState, NodeEntry};
+use crate::api::{Absence, AbsenceState, NodeEntry, NodeKind};
 use crate::cluster::waiting::{Wait, is_refusal};
 use crate::error::ErrorCode;
 use crate::node::peers::Peers;
 use crate::parallel::parallel_map;
-use crate::store::identity::NodeKind;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -6,7 +6,7 @@
 
 use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
-use crate::api::NodeEntry;
+use crate::api::{NodeEntry, NodeKind};
 use crate::clock::Instant;
 use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
@@ -22,7 +22,6 @@ use crate::node::storage::bootstrap::save_topology;
 use crate::node::storage::topology::TopologyMachine;
 use crate::parallel::parallel_map;
 use crate::replica::{Leader, Replica};
-use crate::store::identity::NodeKind;
 use crate::telemetry::audit;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,7 +19,7 @@ use super::storage::topology::TopologyMachine;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{
     Absence, AbsenceState, ClusterView, FailingRequests, GroupStatus, MasterStatus, MasterStatusEntry,
-    NodeEntry, Obstacle, Quarantine, RemovalReason, WorkerReport, WorkerStatus,
+    NodeEntry, NodeKind, Obstacle, Quarantine, RemovalReason, WorkerReport, WorkerStatus,
 };
 use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::database_status::database_statuses;
@@ -33,7 +33,6 @@ use crate::encoding::text::shell_quote;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
-use crate::store::identity::NodeKind;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -5,6 +5,7 @@
 //! [`check_with_workers`] finds workers with a newer topology.
 
 use super::Master;
+use crate::api::NodeKind;
 use crate::clock::{Instant, wall_clock_ms};
 use crate::cluster::founding::pin_accepts;
 use crate::cluster::messages::RecoveryReport;
@@ -17,7 +18,6 @@ use crate::node::shared::registration::{check_not_a_copy, union};
 use crate::node::storage::Lifecycle as _;
 use crate::node::storage::bootstrap::has_stores;
 use crate::parallel::parallel_map;
-use crate::store::identity::NodeKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;

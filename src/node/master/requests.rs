@@ -6,8 +6,8 @@
 
 use super::{Master, rejection_error};
 use crate::api::{
-    DrainReply, DrainRequest, NodeEntry, Plan, PromoteReply, PromoteRequest, Quarantine, RebalanceRequest,
-    RemovalReason, WorkerReport,
+    DrainReply, DrainRequest, NodeEntry, NodeKind, Plan, PromoteReply, PromoteRequest, Quarantine,
+    RebalanceRequest, RemovalReason, WorkerReport,
 };
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
@@ -22,7 +22,6 @@ use crate::node::shared::registration::is_served_elsewhere;
 use crate::node::storage::Handle;
 use crate::node::storage::topology::TopologyMachine;
 use crate::replica::Leader;
-use crate::store::identity::NodeKind;
 use crate::telemetry::audit;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,7 @@
 use super::control::ControlLoop;
 use super::recovery::check_with_workers;
 use super::{Master, absences, applied_topology};
+use crate::api::NodeKind;
 use crate::clock::Instant;
 use crate::cluster::founding::{Answer, members};
 use crate::cluster::membership::raft_id;
@@ -16,7 +17,6 @@ use crate::node::shared::spawn_thread;
 use crate::node::storage::bootstrap::{bootstrap_master, join_master, recover_master};
 use crate::node::storage::{Lifecycle as _, has_current_state};
 use crate::store::data_dir::{DataDir, set_aside};
-use crate::store::identity::NodeKind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

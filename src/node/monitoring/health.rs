@@ -10,14 +10,13 @@
 //! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
-use crate::api::{RaftRole, SlotSet, short_name};
+use crate::api::{NodeKind, RaftRole, SlotSet, short_name};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
 use crate::replica::{Leader, ReplicaStats};
 use crate::router::NO_QUORUM_HINT;
-use crate::store::identity::NodeKind;
 use crate::telemetry::audit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

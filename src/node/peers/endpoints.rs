@@ -2,8 +2,8 @@
 
 use crate::access::{Caller, Tenant};
 use crate::api::{
-    ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, PromoteRequest, RebalanceRequest,
-    RecoverRequest,
+    ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind, PromoteRequest,
+    RebalanceRequest, RecoverRequest,
 };
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -15,7 +15,6 @@ use crate::kv::TargetState;
 use crate::kv::migration::Step;
 use crate::replica;
 use crate::rpc::{Channel, Endpoint, Json, Method};
-use crate::store::identity::NodeKind;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 

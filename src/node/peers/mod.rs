@@ -4,6 +4,7 @@ pub(super) mod endpoints;
 pub(super) mod transport;
 
 use super::config::NodeOptions;
+use crate::api::NodeKind;
 use crate::clock::Instant;
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -11,7 +12,6 @@ use crate::cluster::messages::{
 };
 use crate::error::{Error, Result};
 use crate::rpc::{self, Endpoint, Json};
-use crate::store::identity::NodeKind;
 use endpoints::{Announce, Identification, Identify, Ready, Recovery, Register, RegisterMaster};
 use std::sync::OnceLock;
 use std::time::Duration;

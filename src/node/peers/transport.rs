@@ -2,12 +2,12 @@
 
 use super::endpoints::{RaftAppend, RaftControl, RaftEnvelope, Row, SnapshotChunk, SnapshotChunkRequest};
 use super::{Peers, call};
+use crate::api::NodeKind;
 use crate::cluster::membership::index_of;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::PeerTransport;
 use crate::rpc::{self, Observer};
-use crate::store::identity::NodeKind;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};

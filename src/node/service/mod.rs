@@ -19,13 +19,13 @@ use super::peers::endpoints::{
 use super::shared::founding;
 use super::storage::{Lifecycle, has_current_state};
 use super::worker::{migration, verify};
+use crate::api::NodeKind;
 use crate::clock::Instant;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{GaugeGuard, blocking, offload};
 use crate::node::storage::bootstrap::read_topology;
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest, TokenKey};
-use crate::store::identity::NodeKind;
 use crate::telemetry::latency::micros;
 use std::io;
 use std::net::SocketAddr;
@@ -280,8 +280,10 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
         }
         Method::Recovery => RpcReply::new::<Recovery>(&Json(admin::recovery_report(node)?)),
         Method::NewerTopology => {
-            let is_newer = node.shared.routes.version() > request.decode::<NewerTopology>()?;
-            let data = node.info().filter(|_| is_newer).map(|info| info.data.clone());
+            if node.shared.routes.version() <= request.decode::<NewerTopology>()? {
+                return Ok(RpcReply::new::<NewerTopology>(&Json(None)));
+            }
+            let data = node.info().map(|info| info.data.clone());
             let topology = blocking(move || Ok(data.and_then(|data| read_topology(&data)))).await?;
             RpcReply::new::<NewerTopology>(&Json(topology))
         }

@@ -1,7 +1,7 @@
 //! Registration with the master leader, and detection of copied data directories. All functions block.
 
 use super::Shared;
-use crate::api::{Location, Quarantine};
+use crate::api::{Location, NodeKind, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::cluster::waiting::{Cause, Wait, is_refusal};
@@ -10,7 +10,6 @@ use crate::node::config::address;
 use crate::node::peers::endpoints::Identification;
 use crate::parallel::parallel_map;
 use crate::store::data_dir::DataDir;
-use crate::store::identity::NodeKind;
 use crate::telemetry::stderr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,11 +1,12 @@
 //! The data directories of a starting node.
 
 use super::name;
+use crate::api::NodeKind;
 use crate::cluster::founding::pin_accepts;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::config::{Mode, NodeOptions};
 use crate::store::data_dir::DataDir;
-use crate::store::identity::{self, NodeKind};
+use crate::store::identity;
 use std::path::Path;
 
 /// The open directory of each role that the node has.

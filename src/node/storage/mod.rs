@@ -8,12 +8,12 @@ pub mod topology;
 
 use super::peers::endpoints::DirectoryInfo;
 use super::peers::transport::Transport;
-use crate::api::{NodeState, Quarantine};
+use crate::api::{NodeKind, NodeState, Quarantine};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{Leader, Probation, Replica, ReplicaOptions, ReplicaStats, StateMachine};
 use crate::store::data_dir::{DataDir, mark_suspect, quarantine};
-use crate::store::identity::{Identity, NodeKind};
+use crate::store::identity::Identity;
 use parking_lot::{Mutex, RwLock};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -102,7 +102,6 @@ pub trait Lifecycle: Send + Sync {
     }
     /// Returns the free disk space below which writes are rejected, in bytes.
     fn disk_reserve(&self) -> u64;
-    /// Returns `starting`, `open`, `stalled`, `closed`, `failed`, `outdated` or `diverged`.
     fn state(&self) -> NodeState;
     /// Opens the store if it is closed, and returns `false` if it was already open. Blocks. Fails with `Overloaded`
     /// during a concurrent open or close.

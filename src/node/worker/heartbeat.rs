@@ -2,7 +2,7 @@
 //! again when a master requests it or the store was reopened.
 
 use super::{Wakeup, Worker};
-use crate::api::{ClusterView, Quarantine};
+use crate::api::{ClusterView, NodeKind, Quarantine};
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::shards::SETTLE_TIME;
@@ -17,7 +17,6 @@ use crate::node::storage::{Handle, Lifecycle as _};
 use crate::parallel::parallel_map;
 use crate::router::Router;
 use crate::rpc::Json;
-use crate::store::identity::NodeKind;
 use crate::telemetry::stderr;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

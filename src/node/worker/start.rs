@@ -5,7 +5,7 @@
 
 use super::verify::await_first_snapshot;
 use super::{Assignment, Worker};
-use crate::api::Quarantine;
+use crate::api::{NodeKind, Quarantine};
 use crate::cluster::membership::raft_id;
 use crate::cluster::messages::{RegisterReply, RegisterRequest};
 use crate::cluster::waiting::{Cause, Wait};
@@ -19,7 +19,7 @@ use crate::node::storage::bootstrap::{bootstrap_worker, promote_worker, read_top
 use crate::replica::Probation;
 use crate::router::Router;
 use crate::store::data_dir::{DataDir, quarantine};
-use crate::store::identity::{Identity, NodeKind};
+use crate::store::identity::Identity;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

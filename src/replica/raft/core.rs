@@ -16,7 +16,7 @@
 use super::change::conf_change;
 use super::lease::Lease;
 use super::storage::LogStorage;
-pub use crate::api::RaftRole;
+use crate::api::RaftRole;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::Position;

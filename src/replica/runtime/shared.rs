@@ -4,11 +4,11 @@
 use super::digest::Digest;
 use super::inbox::Submissions;
 use super::watchdog::Watchdog;
-use crate::api::{Quarantine, SnapshotProgress};
+use crate::api::{Quarantine, RaftRole, SnapshotProgress};
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
-use crate::replica::raft::core::{RaftRole, Status};
+use crate::replica::raft::core::Status;
 use crate::replica::raft::handover::Health;
 use crate::replica::raft::queue::QueueLimits;
 use crate::replica::raft::snapshot::Offer;

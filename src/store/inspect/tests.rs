@@ -1,9 +1,9 @@
 //! Tests that inspection detects corruption and never modifies the directory.
 
 use super::*;
+use crate::api::NodeKind;
 use crate::api::slots::slot;
 use crate::store::data_dir::{DataDir, Stores};
-use crate::store::identity::NodeKind;
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog as _};
 use crate::store::record::ChunkLayout;

@@ -2,11 +2,12 @@
 //! directories.
 
 use super::entry;
+use crate::api::NodeKind;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::data_dir::{DataDir, Stores, available_space};
 use crate::store::doubles::SeededRng;
 use crate::store::fs_util;
-use crate::store::identity::{self, Identity, NodeKind};
+use crate::store::identity::{self, Identity};
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog};
 use crate::store::state::{Generations, WriteBatch};

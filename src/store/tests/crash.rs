@@ -1,11 +1,11 @@
 //! Recovery after a process crash or a power loss, for the state alone and together with the log.
 
 use super::{append, create, entries, open, rows, scan, strings};
+use crate::api::NodeKind;
 use crate::error::ErrorCode;
 use crate::store::data_dir::DataDir;
 use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
 use crate::store::generation::LevelDbGenerations;
-use crate::store::identity::NodeKind;
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog, SegmentLog};
 use crate::store::state::{Generations, State, WriteBatch};

@@ -3,10 +3,10 @@
 
 use super::corruption::copy_dir;
 use super::{append, entries};
+use crate::api::NodeKind;
 use crate::error::{ErrorCode, Result};
 use crate::store::data_dir::{DataDir, Stores};
 use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
-use crate::store::identity::NodeKind;
 use crate::store::keys;
 use crate::store::log::{LogWrite, RaftLog, SegmentLog};
 use crate::store::state::{GenerationBuilder, Generations, State, WriteBatch};

@@ -2,9 +2,9 @@
 //! keys that have no intact replica. Of replicas that differ, it stops only those in the minority.
 
 use catstore::internals::store::data_dir::DataDir;
-use catstore::internals::store::identity::NodeKind;
 use catstore::internals::store::keys;
 use catstore::internals::store::state::{Generations, WriteBatch};
+use catstore_client::api::NodeKind;
 use catstore_harness::collections::create_samples;
 use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value};

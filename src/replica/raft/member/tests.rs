@@ -1,7 +1,8 @@
 //! Tests of a group whose members exchange messages in memory. The simulator adds random faults.
 
 use super::*;
-use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, RaftRole, TICK_MS, term_number};
+use crate::api::RaftRole;
+use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, TICK_MS, term_number};
 use crate::replica::raft::envelope::Header;
 use crate::replica::raft::outputs::Probation;
 use crate::replica::raft::snapshot::{self, Offer};
