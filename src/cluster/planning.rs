@@ -216,9 +216,18 @@ fn start_commands(topology: &Topology, reports: &Reports) -> Vec<TopologyCommand
             idle.remove(&from);
             idle.remove(&to);
             commands.push(TopologyCommand::StartMigration { from, to, slots });
+        } else if is_drain_under_way(topology, reports, from) {
+            // Slots from another group would change the drain's shares, which would then arrive in ever smaller parts.
+            idle.remove(&to);
         }
     }
     commands
+}
+
+/// Returns whether `group` is draining, and does not wait for a group without a leader.
+fn is_drain_under_way(topology: &Topology, reports: &Reports, group: u32) -> bool {
+    let involved = topology.migration_of(group).map_or([group; 2], |task| [task.from, task.to]);
+    topology.group(group).draining && involved.into_iter().all(|id| leader(reports, id).is_some())
 }
 
 fn accepts_fewer_copies(topology: &Topology) -> bool {

@@ -315,6 +315,21 @@ fn drained_group_is_dissolved() {
 }
 
 #[test]
+fn drain_during_a_rebalance_needs_one_migration_for_each_pair_of_groups() {
+    let mut cluster = TestCluster::new(3);
+    cluster.settle();
+    for _ in 0..2 {
+        cluster.add_group();
+    }
+    cluster.round();
+    cluster.apply(&TopologyCommand::DrainGroup { group: 2, undo: false });
+    let planned = plan(&cluster.topology, &cluster.reports(), Some(AUTOMATIC)).migrations.len() as u64;
+    let started = cluster.settle();
+    assert!(started <= planned + 1, "{started} migrations for a plan of {planned}");
+    assert_eq!(cluster.counts(), [4096, 4096, 0, 4096, 4096]);
+}
+
+#[test]
 fn unreachable_draining_group_is_dissolved_once_marked_dead() {
     let mut cluster = TestCluster::new(2);
     cluster.apply(&TopologyCommand::DrainGroup { group: 1, undo: false });
