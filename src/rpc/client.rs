@@ -3,7 +3,7 @@
 use super::connect::connect;
 use super::connection::{Completion, Connection, Observer};
 use super::endpoint::{CallError, Channel, Endpoint};
-use super::handshake::{Hello, TokenKey};
+use super::handshake::{ALPN_PROTOCOL, Hello, TokenKey};
 use crate::clock::Instant;
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -125,7 +125,7 @@ impl Client {
         token: impl Fn() -> Option<String> + Send + Sync + 'static,
     ) -> Result<Client> {
         let shared = Shared {
-            tls: ca_bundle.map(|bundle| bundle.client_config().into()),
+            tls: ca_bundle.map(tls_connector),
             token: Box::new(token),
             identity: Mutex::default(),
             generation: AtomicU64::new(0),
@@ -337,6 +337,12 @@ impl Client {
         };
         PoolEntry { key, connection, generation, started, backoff }
     }
+}
+
+fn tls_connector(authorities: &Arc<CaBundle>) -> TlsConnector {
+    let mut config = Arc::unwrap_or_clone(authorities.client_config());
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+    Arc::new(config).into()
 }
 
 /// Adds `entry` in place of its predecessor, and removes peers that are no longer in use.

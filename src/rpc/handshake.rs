@@ -33,6 +33,8 @@ pub fn check_version(newest: u64) -> Result<()> {
 /// The bytes that each side sends first. No HTTP, RESP or TLS connection starts with the same byte. The trailing
 /// blank line makes a text-based server reply instead of waiting for more input.
 pub const PREAMBLE: &[u8; 16] = b"\xCAtstore rpc \r\n\r\n";
+/// The protocol that nodes name in a TLS handshake (RFC 7301), so that they need not wait behind new clients.
+pub const ALPN_PROTOCOL: &[u8] = b"catstore";
 /// Maximum size of a frame's body during the handshake.
 pub const MAX_HANDSHAKE_BYTES: usize = 4 << 10;
 /// Either side closes a connection whose handshake takes longer.

@@ -41,7 +41,7 @@ mod wire;
 pub use client::{Client, block_on};
 pub use connection::Observer;
 pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
-pub use handshake::{PROTOCOL_VERSION, TokenKey, is_rpc};
+pub use handshake::{ALPN_PROTOCOL, PROTOCOL_VERSION, TokenKey, is_rpc};
 pub use serve::{Accepted, Peer, RpcReply, RpcRequest, Service, accept};
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use super::admission::{Admission, OpenConnection};
 use super::resp::Port;
 use super::resp::sentinel::{self, Sentinel};
 use super::socket::{Duplex, Socket};
-use super::{http, resp};
+use super::{handshake, http, resp};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::limits::GaugeGuard;
@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, Interest};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::task::{spawn_blocking, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -450,11 +450,8 @@ async fn negotiate(
     let protocol = detect(&first[..count]);
     let reason = match (&node.options().tls, first[0] == TLS_HANDSHAKE) {
         (None, false) => return Ok((Box::pin(tcp), protocol)),
-        // After a pause, the backlog is full of clients that have given up. Signing their handshakes would delay their
-        // next attempts until those time out too.
-        (Some(_), true) if is_closed_by_client(&tcp) => return Err(io::ErrorKind::UnexpectedEof.into()),
         (Some(tls), true) => {
-            let mut stream = timeout(HEAD_TIMEOUT, tls.accept(tcp)).await??;
+            let mut stream = timeout(HEAD_TIMEOUT, handshake::accept(tls, tcp)).await??;
             let protocol = detect(stream.fill_buf().await?);
             return Ok((Box::pin(stream), protocol));
         }
@@ -469,12 +466,6 @@ async fn negotiate(
     // Closing with unread input would reset the connection, which can discard the response.
     timeout(DISCONNECT_TIMEOUT, tokio::io::copy(&mut tcp, &mut tokio::io::sink())).await??;
     Err(io::Error::other(reason))
-}
-
-/// Returns whether the client is known to have closed its side, even if some of its input is unread.
-fn is_closed_by_client(tcp: &TcpStream) -> bool {
-    let readiness = tcp.ready(Interest::READABLE).now_or_never();
-    matches!(readiness, Some(Ok(ready)) if ready.is_read_closed())
 }
 
 /// Identifies a protocol by the first bytes of a connection. Redis accepts arbitrary inline commands, so it is the

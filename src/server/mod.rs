@@ -1,6 +1,6 @@
 //! The client protocols: adapters that turn HTTP and Redis requests into transactions, and results into replies.
 //!
-//! A node has one port. `listener` accepts connections, completes the TLS handshake, and detects from the first
+//! A node has one port. `listener` accepts connections, completes the TLS `handshake`, and detects from the first
 //! bytes whether a connection speaks [`http`], [`resp`] or the node-to-node protocol, which it hands to the node.
 //! `admission` decides which connections are kept at the connection limit, and `auth` maps a token to its caller.
 //!
@@ -9,6 +9,7 @@
 
 mod admission;
 mod auth;
+mod handshake;
 pub mod http;
 mod listener;
 pub mod resp;

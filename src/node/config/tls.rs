@@ -11,8 +11,6 @@ use rustls::{CertificateError, ServerConfig};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
-use tokio_rustls::{Accept, TlsAcceptor};
 
 /// The minimum remaining validity that a new certificate needs in order to replace a valid one.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
@@ -20,8 +18,8 @@ const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(60);
 /// A node's TLS configuration.
 #[derive(Debug)]
 pub struct NodeTls {
-    /// The certificate chain, and an acceptor that presents it.
-    certificate: Reloadable<(Vec<CertificateDer<'static>>, TlsAcceptor)>,
+    /// The certificate chain, and a configuration that presents it.
+    certificate: Reloadable<(Vec<CertificateDer<'static>>, Arc<ServerConfig>)>,
     /// The certificate authorities used to verify other nodes.
     pub authorities: Arc<CaBundle>,
 }
@@ -136,14 +134,14 @@ impl NodeTls {
         verified.map(drop).map_err(|error| handshake_error(&error))
     }
 
-    /// Starts the server side of a handshake with the current certificate.
-    pub fn accept(&self, tcp: TcpStream) -> Accept<TcpStream> {
-        self.certificate.get().1.accept(tcp)
+    /// Returns the configuration for the server's side of a handshake, with the current certificate.
+    pub fn server_config(&self) -> Arc<ServerConfig> {
+        Arc::clone(&self.certificate.get().1)
     }
 }
 
 /// Parses a certificate chain and its private key from PEM text.
-fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcceptor)> {
+fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, Arc<ServerConfig>)> {
     let usage = |detail: &str, hint: &str| Error::new(ErrorCode::Usage, detail).hint(hint);
     let chain: Vec<_> = CertificateDer::pem_slice_iter(text.as_bytes()).flatten().collect();
     if chain.is_empty() {
@@ -175,5 +173,5 @@ fn parse_certificate(text: &str) -> Result<(Vec<CertificateDer<'static>>, TlsAcc
             usage(reason.detail(), reason.hint_text().unwrap_or_default())
         }
     })?;
-    Ok((chain, Arc::new(config).into()))
+    Ok((chain, Arc::new(config)))
 }

@@ -6,11 +6,11 @@ use catstore_client::tls::CaBundle;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{CmdOutput, Node, Rng, TestEnv, binary, free_port, run_command, wait_until};
 use rustix::process::Signal;
-use rustls::ClientConnection;
+use rustls::{ClientConnection, StreamOwned};
 use std::fs;
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 const TLS_ARGS: [&str; 8] = [
     "--tls-cert",
@@ -96,6 +96,43 @@ fn abandoned_handshake_is_skipped() {
     master.signal(Signal::CONT);
     let reply = socket.read(&mut [0]);
     assert!(!matches!(reply, Ok(1)), "the node has answered a client that was gone");
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn established_connections_and_other_nodes_do_not_wait_for_the_handshakes_of_clients() {
+    let env = TestEnv::new();
+    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    let master = env.start("master", &[&TLS_ARGS[..], &["--threads", "1"]].concat());
+    let authorities = CaBundle::open(&env.path("cwd/catstore-ca.pem")).unwrap();
+    let start_tls = |protocols: &[&[u8]]| {
+        let mut config = Arc::unwrap_or_clone(authorities.client_config());
+        config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+        ClientConnection::new(Arc::new(config), "cat".try_into().unwrap()).unwrap()
+    };
+    let connect = || TcpStream::connect(master.address()).unwrap();
+    let mut hello = Vec::new();
+    start_tls(&[]).write_tls(&mut hello).unwrap();
+    let mut crowd: Vec<TcpStream> = (0..600).map(|_| connect()).collect();
+    let mut node = connect();
+    let mut established = StreamOwned::new(start_tls(&[]), connect());
+    established.write_all(b"PING\r\n").unwrap();
+    assert!(established.read(&mut [0; 100]).unwrap() > 0);
+
+    // When the master resumes, the crowd is ahead of the two others.
+    master.signal(Signal::STOP);
+    crowd.iter_mut().for_each(|client| client.write_all(&hello).unwrap());
+    established.write_all(b"PING\r\n").unwrap();
+    start_tls(&[catstore::internals::rpc::ALPN_PROTOCOL]).write_tls(&mut node).unwrap();
+    master.signal(Signal::CONT);
+    assert!(established.read(&mut [0; 100]).unwrap() > 0);
+    node.read_exact(&mut [0]).unwrap();
+
+    master.signal(Signal::STOP);
+    let answered = crowd.iter().filter(|client| rustix::io::ioctl_fionread(client).unwrap() > 0).count();
+    assert!(answered < crowd.len() * 9 / 10, "{answered} handshakes came first");
+    master.signal(Signal::CONT);
+    crowd.iter_mut().for_each(|client| client.read_exact(&mut [0]).unwrap());
 }
 
 #[test]
