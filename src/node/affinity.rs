@@ -107,7 +107,7 @@ impl Node {
     /// is cut off, or cannot decide in time.
     pub async fn choose_master(&self, client: ClientId, connection: &Arc<Connected>) -> Option<Affinity> {
         let deadline = Instant::now() + HEALTH_TIMEOUT;
-        while self.check_health().is_err() && Instant::now() < deadline {
+        while self.check_serving().is_err() && Instant::now() < deadline {
             sleep(RETRY_INTERVAL).await;
         }
         if self.is_cut_off() || self.check_routes().is_err() || self.is_worker() && self.group().is_none() {

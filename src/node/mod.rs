@@ -74,7 +74,7 @@ use roles::Roles;
 use shared::{Event, Shared};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 use storage::Lifecycle;
 use tokio::sync::watch;
@@ -103,6 +103,8 @@ pub struct Node {
     draining_connections: AtomicU64,
     /// When an upstream node was last found healthy. `None` before the probes start.
     upstream_seen: Mutex<Option<Instant>>,
+    /// When the node was last found healthy.
+    healthy_at: Mutex<Option<Instant>>,
     /// See [`Node::is_cut_off`].
     is_cut_off: AtomicBool,
     affinities: Arc<Mutex<affinity::Table>>,
@@ -149,6 +151,7 @@ impl Node {
             has_started: AtomicBool::new(false),
             draining_connections: AtomicU64::new(0),
             upstream_seen: Mutex::default(),
+            healthy_at: Mutex::default(),
             is_cut_off: AtomicBool::new(false),
             affinities: Arc::default(),
             shards: shards::Shards::default(),
@@ -268,7 +271,7 @@ impl Node {
         self.as_worker()?.files_dir.as_deref()
     }
 
-    /// Checks that this node accepts data requests. A master always does, because it only forwards them.
+    /// Checks that the replica of this node's worker is open. A master has none, and always passes.
     ///
     /// # Errors
     ///
@@ -279,7 +282,7 @@ impl Node {
             .map_err(|error| self.shared.explain(error))
     }
 
-    /// Checks that a request to this node can succeed now. Does no I/O.
+    /// Checks that this node works, and that a request to it can succeed now. Does no I/O.
     ///
     /// # Errors
     ///
@@ -288,10 +291,39 @@ impl Node {
         monitoring::health::check(self)
     }
 
+    /// Checks that a load balancer should send new clients to this node.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::check_health`], except during an election.
+    pub fn check_ready(&self) -> Result<()> {
+        monitoring::health::check_ready(self)
+    }
+
+    /// Checks that this node can execute or forward a request now.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Node::check_health`], except for what the node makes up for by forwarding.
+    pub fn check_serving(&self) -> Result<()> {
+        monitoring::health::check_serving(self)
+    }
+
+    /// Returns whether this node leads a group that has keys of `database`.
+    pub fn leads(&self, database: u8) -> bool {
+        monitoring::health::leads(self, database)
+    }
+
     /// Returns whether this node has been unable to serve for longer than an election takes, so that its clients should
     /// look for another.
+    #[inline]
     pub fn is_cut_off(&self) -> bool {
-        self.is_cut_off.load(Ordering::Relaxed)
+        monitoring::health::is_cut_off(self)
+    }
+
+    /// Returns whether a request that has just failed for lack of a leader might have succeeded at another node.
+    pub fn is_at_fault(&self) -> bool {
+        monitoring::health::is_at_fault(self)
     }
 
     /// Returns the state of the store.

@@ -96,6 +96,10 @@ impl router::Host for Roles {
         Some(replica.map_err(|error| self.shared.explain(error)))
     }
 
+    fn forwards_without_replica(&self) -> bool {
+        self.worker.as_ref().is_some_and(|worker| worker.forwards_without_replica())
+    }
+
     fn identity(&self) -> Option<WorkerIdentity> {
         let assignment = self.worker.as_ref()?.assignment()?;
         Some(WorkerIdentity { index: assignment.index, group: assignment.group })

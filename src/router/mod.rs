@@ -84,6 +84,8 @@ pub trait Host: Send + Sync + 'static {
     fn cursor_key(&self) -> Option<CursorKey>;
     /// Returns the worker's replica, or an error if it is unavailable. Returns `None` on a master.
     fn replica(&self) -> Option<Result<Arc<Replica<Keyspace>>>>;
+    /// Returns whether a worker whose replica is unavailable routes like a node without one, instead of failing.
+    fn forwards_without_replica(&self) -> bool;
     /// Returns the worker's index and group, or `None` on a master or if the worker has not registered yet.
     fn identity(&self) -> Option<WorkerIdentity>;
     /// Returns the address at which other nodes reach this one.
@@ -282,7 +284,7 @@ impl Router {
     ///
     /// # Errors
     ///
-    /// Returns `NoWorkers`, or the replica's error if this worker's replica is unavailable.
+    /// Returns `NoWorkers`, or the replica's error if this worker can neither execute nor forward requests.
     pub fn groups_owning(&self, slots: &SlotSet) -> Result<BTreeSet<u32>> {
         self.with_routes(&self.host.view(), |routes, unavailable| {
             let groups = routes.groups_owning(slots);
@@ -329,8 +331,8 @@ impl Router {
         self.started.elapsed()
     }
 
-    /// Calls `use_routes` with the current routes. If this worker cannot serve requests, also passes an error that
-    /// explains why.
+    /// Calls `use_routes` with the current routes. If this worker can neither execute nor forward requests, also passes an
+    /// error that explains why.
     fn with_routes<T>(
         &self,
         view: &ClusterView,
@@ -351,8 +353,10 @@ impl Router {
                 let error = Error::new(ErrorCode::Starting, "this worker is starting");
                 use_routes(&routes, Some(error.hint("retry in a moment")))
             }
-            (Some(Err(error)), _) => use_routes(&routes, Some(error)),
-            (None, _) => use_routes(&routes, None),
+            (Some(Err(error)), _) if !self.host.forwards_without_replica() => {
+                use_routes(&routes, Some(error))
+            }
+            (Some(Err(_)) | None, _) => use_routes(&routes, None),
         }
     }
 

@@ -203,16 +203,15 @@ impl Admission {
         }
     }
 
-    /// Ends long-lived connections, if it is called every second. Each is first left alone for a second, so that tools
-    /// can ask what is wrong, and then has three to finish the requests that have arrived.
+    /// Ends long-lived connections, if it is called every second. Each has three seconds to finish the requests
+    /// that have arrived.
     pub fn dismiss_clients(&self) {
         let table = self.table.lock();
         let connections = table.entries.values().map(|(connection, _)| connection);
         for connection in connections.filter(|connection| connection.is_long_lived.load(Relaxed)) {
             match connection.dismissals.fetch_add(1, Relaxed) {
-                0 => {}
-                1..4 => connection.close_input(),
-                4.. => connection.abort(),
+                0..3 => connection.close_input(),
+                3.. => connection.abort(),
             }
         }
     }

@@ -23,10 +23,19 @@ pub fn with_slowable_disk(env: &TestEnv, spec: NodeSpec) -> NodeSpec {
 
 /// Delays every sync of `node` by `milliseconds`, also after a restart.
 pub fn set_sync_delay(node: &Node, milliseconds: u64) {
+    write_flag(node, &milliseconds.to_string());
+}
+
+/// Makes every sync of `node` fail with an I/O error, until the next [`set_sync_delay`].
+pub fn break_disk(node: &Node) {
+    write_flag(node, "-1");
+}
+
+fn write_flag(node: &Node, text: &str) {
     let variable = node.spec.env_vars.iter().find(|(name, _)| name == FLAG_VARIABLE);
     let flag = PathBuf::from(&variable.expect("the node has a slowable disk").1);
     let next = flag.with_extension("next");
-    fs::write(&next, milliseconds.to_string()).unwrap();
+    fs::write(&next, text).unwrap();
     fs::rename(next, flag).unwrap();
 }
 

@@ -1,7 +1,8 @@
 // Makes a disk slow. With this library in LD_PRELOAD, each fsync is delayed while the file $SLOW_FSYNC_FLAG exists: by
-// the number of milliseconds in that file, or by 50 if it is empty. While the file $HUNG_UNLINK_FLAG exists, each unlink
-// appends its path to that file, and waits.
+// the number of milliseconds in that file, or by 50 if it is empty. With a negative number, it fails. While the file
+// $HUNG_UNLINK_FLAG exists, each unlink appends its path to that file, and waits.
 
+#include <errno.h>
 #include <fcntl.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -15,6 +16,10 @@ static int delay(long call, int descriptor) {
         char text[16] = {0};
         int milliseconds = read(flag, text, sizeof text - 1) > 0 ? atoi(text) : 50;
         close(flag);
+        if (milliseconds < 0) {
+            errno = EIO;
+            return -1;
+        }
         usleep(1000 * milliseconds);
     }
     return syscall(call, descriptor);

@@ -1,22 +1,32 @@
-//! Health checking: determines whether this node can serve requests. `/health`, `/readyz`, `PING` and `ROLE` all
-//! use [`check`].
+//! Decides whether this node is healthy, whether it serves clients, and whether they should go elsewhere.
+//!
+//! | Function | Question | Asked by |
+//! |---|---|---|
+//! | [`check`] | Does everything on this node work? | `/health`, and other nodes |
+//! | [`check_ready`] | Should new clients come here? | `/readyz` |
+//! | [`check_serving`] | Can it execute or forward a request? | `PING`, `ROLE` and `INFO` |
+//! | [`is_cut_off`] | Should its clients leave? | Every Redis connection |
 //!
 //! A node is healthy if its own replica works and has a known leader, and if the nodes that it forwards to
-//! respond. A member of a group that owns slots must be able to reach the group's leader. A master, or a worker
-//! without slots, must be able to reach at least one group that owns slots; requiring all of them would let one
-//! failed group take every node out of a load balancer. A cluster without workers has nothing to reach, and is
-//! healthy.
+//! respond. A member of a group that owns slots must be able to reach the group's leader. Any other node must be able to
+//! reach at least one group that owns slots; requiring all of them would let one failed group take every node out of a
+//! load balancer. A cluster without workers has nothing to reach, and is healthy.
 //!
-//! [`check`] only reads state. Two background threads do the I/O: one probes the disk, the other the upstream
+//! **A node forwards, or hangs up.** Clients turn to another node when their connection closes, but not after an error
+//! reply. So a node whose replica is unavailable forwards requests, and a node that cannot even forward closes its Redis
+//! connections. The only worker of a cluster replies with its error instead.
+//!
+//! These functions only read state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
 
+use crate::api::slots::database_slots;
 use crate::api::{NodeKind, RaftRole, SlotSet, short_name};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
 use crate::replica::{Leader, ReplicaStats};
-use crate::router::NO_QUORUM_HINT;
+use crate::router::{Host as _, NO_QUORUM_HINT};
 use crate::telemetry::audit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -33,12 +43,9 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
 /// A node that has been unable to serve for this long is cut off. This is longer than two rounds of an election.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
-/// Checks that a request to this node can succeed now. Does no I/O.
+/// Checks that this node works, and that a request to it can succeed now.
 pub fn check(node: &Node) -> Result<()> {
-    if node.is_stopping() {
-        return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
-    }
-    node.shared.routes.check_formed()?;
+    check_running(node)?;
     node.check_open()?;
     if node.shared.is_server() && !node.has_started.load(Ordering::Relaxed) {
         let error = Error::new(ErrorCode::Starting, "this server is starting").hint("retry in a moment");
@@ -58,6 +65,45 @@ pub fn check(node: &Node) -> Result<()> {
     check_upstream(node)
 }
 
+/// Like [`check`], but a node that was healthy stays ready during an election. All members of a group would otherwise leave
+/// their load balancer at once, although requests only have to wait.
+pub fn check_ready(node: &Node) -> Result<()> {
+    let Err(error) = check(node) else { return Ok(()) };
+    let was_healthy = node.healthy_at.lock().is_some_and(|at| at.elapsed() < CUT_OFF_AFTER);
+    if error.code() == ErrorCode::NoQuorum && was_healthy { Ok(()) } else { Err(error) }
+}
+
+/// Returns whether this node leads a group that has keys of `database`.
+pub fn leads(node: &Node, database: u8) -> bool {
+    let Some(group) = node.group() else { return false };
+    let owners = node.router.groups_owning(&database_slots(database)).unwrap_or_default();
+    owners.contains(&group) && node.replica().is_ok_and(|replica| replica.leader() == Leader::Local)
+}
+
+/// Checks that this node can execute or forward a request now.
+pub fn check_serving(node: &Node) -> Result<()> {
+    check_running(node)?;
+    if !node.is_worker() {
+        node.check_routes()?;
+    } else if has_replica(node) || !node.roles.forwards_without_replica() {
+        node.check_open()?;
+        node.store().check_health()?;
+    }
+    check_upstream(node)
+}
+
+fn check_running(node: &Node) -> Result<()> {
+    if node.is_stopping() {
+        return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
+    }
+    node.shared.routes.check_formed()
+}
+
+/// Returns whether the node has a worker's replica that is open and has not failed.
+fn has_replica(node: &Node) -> bool {
+    node.replica().is_ok_and(|replica| replica.failure().is_none())
+}
+
 fn check_upstream(node: &Node) -> Result<()> {
     if node.upstream_seen.lock().is_some_and(|seen| seen.elapsed() > UPSTREAM_TIMEOUT) {
         let detail = "this node cannot reach a worker that is able to serve its requests";
@@ -66,20 +112,43 @@ fn check_upstream(node: &Node) -> Result<()> {
     Ok(())
 }
 
+/// Returns whether this node has been of no use for longer than an election takes.
+#[inline]
+pub fn is_cut_off(node: &Node) -> bool {
+    // The flag is only updated now and then, and must not turn away the clients of a node that has just recovered.
+    node.is_cut_off.load(Ordering::Relaxed) && !is_of_use(node)
+}
+
+/// Returns whether a request that has just failed for lack of a leader might have succeeded at another node.
+pub fn is_at_fault(node: &Node) -> bool {
+    // The writes of a leader whose replica fails have unknown outcomes, even if it forwards the next ones.
+    let has_lost_replica = node.is_worker() && !has_replica(node);
+    has_lost_replica && has_alternatives(node) || !is_of_use(node)
+}
+
+/// Returns whether another node could serve clients while this one cannot.
+fn has_alternatives(node: &Node) -> bool {
+    let view = node.view();
+    if view.cluster.is_empty() {
+        return node.options().peers.iter().any(|peer| peer != node.address());
+    }
+    let workers: usize = view.groups.iter().map(|group| group.members.len()).sum();
+    workers > 1 && !view.forming
+}
+
 /// Returns whether clients are as well off at this node as at any other.
 fn is_of_use(node: &Node) -> bool {
-    let own = if node.is_worker() { node.store().check_health() } else { Ok(()) };
-    match own.and_then(|()| check_upstream(node)) {
-        Ok(()) => true,
-        // Its own group may be down for everyone, while it still forwards to the others.
-        Err(error) if error.code() == ErrorCode::NoQuorum => {
-            let Some(own) = node.group() else { return false };
-            let view = node.current_view();
-            let leaders = view.leaders();
-            leaders.keys().any(|group| view.slots.count(*group) > 0) && !leaders.contains_key(&own)
-        }
-        Err(_) => false,
+    let Err(error) = check_serving(node) else { return true };
+    if !has_alternatives(node) {
+        return true;
     }
+
+    // Its own group may be down for everyone, while it still forwards to the others.
+    let Some(own) = node.group() else { return false };
+    let view = node.current_view();
+    let leaders = view.leaders();
+    let others_serve = leaders.keys().any(|group| view.slots.count(*group) > 0);
+    error.code() == ErrorCode::NoQuorum && others_serve && !leaders.contains_key(&own)
 }
 
 /// Acts on changes in the health of a node.
@@ -96,6 +165,9 @@ pub struct Observer {
 impl Observer {
     /// Does no I/O. Call it several times a second.
     pub fn poll(&mut self, node: &Node) {
+        if check(node).is_ok() {
+            *node.healthy_at.lock() = Some(Instant::now());
+        }
         self.useless_since = (!is_of_use(node)).then(|| self.useless_since.unwrap_or_else(Instant::now));
         let is_cut_off = self.useless_since.is_some_and(|since| since.elapsed() > CUT_OFF_AFTER);
         if !node.is_cut_off.swap(is_cut_off, Ordering::Relaxed) && is_cut_off && node.index().is_some() {
@@ -186,8 +258,9 @@ fn probe_upstream(node: &Node) {
 fn upstream(node: &Node) -> Option<Vec<String>> {
     let groups = node.router.groups_owning(&SlotSet::all()).ok()?;
     let view = node.view();
-    if let Some(group) = node.group().filter(|group| groups.contains(group)) {
-        let replica = node.replica().ok()?;
+    if let Some(group) = node.group().filter(|group| groups.contains(group))
+        && let Ok(replica) = node.replica()
+    {
         return match replica.leader() {
             Leader::Local => None,
             // If a stuck member is the only voter, no other leader can have been elected, so it can still serve

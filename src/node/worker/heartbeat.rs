@@ -293,6 +293,7 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
         ask_a_peer_for_the_topology(worker);
         return outcome;
     };
+    worker.has_current_topology.store(true, Ordering::Release);
     match reply.rejection {
         Some(_) if reply.is_drained && reply.is_displaced => {
             log::info!(

@@ -30,7 +30,7 @@ use heartbeat::Heartbeat;
 use migration::MigrationState;
 use parking_lot::{Condvar, Mutex};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use verify::VerificationRun;
@@ -80,6 +80,8 @@ pub struct Worker {
     /// The group incarnation recorded in the data directory. It remains available while the store is closed, and is
     /// 0 before startup.
     incarnation: AtomicU64,
+    /// Whether this process has had the topology from the leader of the masters. The one on the disk may be old.
+    has_current_topology: AtomicBool,
     /// See [`WorkerReport::set_aside`].
     set_aside: Mutex<Option<String>>,
 }
@@ -110,6 +112,7 @@ impl Worker {
             database_names,
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
+            has_current_topology: AtomicBool::new(false),
             set_aside: Mutex::default(),
         }))
     }
@@ -138,6 +141,16 @@ impl Worker {
 
     pub fn group(&self) -> Option<u32> {
         self.assignment().map(|assignment| assignment.group)
+    }
+
+    /// Returns whether this worker forwards requests while its replica is loading, closed, failed or in quarantine. It must
+    /// know the current tokens, and belong to a group with another member.
+    pub fn forwards_without_replica(&self) -> bool {
+        let Some(assignment) = self.assignment() else { return false };
+        let view = self.shared.view();
+        let Some(group) = view.group(assignment.group) else { return false };
+        let has_others = group.member(assignment.index).is_some() && group.members.len() > 1;
+        has_others && !view.forming && self.has_current_topology.load(Ordering::Acquire)
     }
 
     /// Passes the addresses and the desired membership of this worker's group to the transport and the

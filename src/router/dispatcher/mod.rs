@@ -777,7 +777,7 @@ impl Dispatcher {
                 }
                 AttemptResult::Failed(error) => {
                     let is_overloaded = error.code() == ErrorCode::Overloaded;
-                    self.settle_failure(&attempt, error, now, deadline);
+                    self.settle_failure(&attempt, error, now, deadline, routes);
                     if is_overloaded && attempt.portion.iter().all(|index| self.parts[*index].is_finished) {
                         overloaded.push((group, attempt.portion));
                     }
@@ -898,8 +898,17 @@ impl Dispatcher {
         }
     }
 
-    fn settle_failure(&mut self, attempt: &InFlight, error: Error, now: Duration, deadline: Duration) {
+    fn settle_failure(
+        &mut self,
+        attempt: &InFlight,
+        error: Error,
+        now: Duration,
+        deadline: Duration,
+        routes: &Routes<'_>,
+    ) {
         let code = error.code();
+        // While the local replica is in the routes, the next attempt would go to it again.
+        let has_alternative = attempt.destination != Destination::Local || routes.local.is_none();
         let timeout = self.options.timeout;
         let lane = self.lane(attempt.group);
         // The last quarter of the timeout is reserved for the write itself, so that overload does not cause
@@ -915,7 +924,7 @@ impl Dispatcher {
             self.needs_route_refresh |= code != ErrorCode::NotLeader;
         } else if code.is_unavailable() {
             lane.rejected(error);
-        } else if is_node_down(code) && attempt.destination != Destination::Local {
+        } else if is_node_down(code) && has_alternative {
             lane.unreachable(error);
         } else {
             if code == ErrorCode::Overloaded || is_node_down(code) {

@@ -25,7 +25,7 @@ const AVOID_SILENT_FOR: Duration = Duration::from_secs(3);
 pub struct Routes<'a> {
     /// The latest routing table.
     pub view: &'a ClusterView,
-    /// The node's own replica; `None` on a master.
+    /// The node's own replica; `None` on a master, and while the replica is unavailable.
     pub local: Option<LocalMember<'a>>,
     /// Hints collected from earlier requests.
     pub hints: &'a PeerHints,

@@ -142,12 +142,20 @@ pub fn live() -> HttpResponse {
     respond::text("ok".to_owned())
 }
 
-/// Handles `GET /readyz`. Like [`health`], but names only the kind of a wait to start, because the caller may have no token.
-pub fn ready(call: &Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
-    let checked = call.node.check_health().and_then(|()| connection.check_client_permits());
+/// Handles `GET /readyz`. It names only the kind of a wait to start, because the caller may have no token. For the same
+/// reason, a database that does not exist looks like one that another node leads.
+pub fn ready(mut call: Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
+    let node = call.node;
+    let is_preferred = match call.query.text("leads")? {
+        Some(database) => node.view().find_database(&database).is_ok_and(|number| node.leads(number)),
+        None => true,
+    };
+    let checked = node.check_ready().and_then(|()| connection.check_client_permits());
     match checked.map_err(|error| error.code()) {
-        Ok(()) => Ok(live()),
-        Err(ErrorCode::Starting) => Err(call.node.public_starting_error(ErrorCode::NotReady)),
-        Err(_) => Err(Error::new(ErrorCode::NotReady, "not ready").hint("`catstore status` says why")),
+        Ok(()) if is_preferred => Ok(live()),
+        Err(ErrorCode::Starting) => Err(node.public_starting_error(ErrorCode::NotReady)),
+        Ok(()) | Err(_) => {
+            Err(Error::new(ErrorCode::NotReady, "not ready").hint("`catstore status` says why"))
+        }
     }
 }

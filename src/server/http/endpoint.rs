@@ -268,8 +268,8 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         TEXT,
     ),
-    on("GET HEAD", "/readyz", &[], Inspect, "probe", Op::Ready).doc(
-        "Readiness probe: check that a request to this node can succeed now; needs no token",
+    on("GET HEAD", "/readyz", &["leads"], Inspect, "probe", Op::Ready).doc(
+        "Readiness probe: check that new clients should be sent to this node; needs no token",
         &[200],
         TEXT,
     ),

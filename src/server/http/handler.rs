@@ -280,7 +280,7 @@ impl Handler {
             Operation::UiFile => super::ui::file(call.rest),
             Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),
-            Operation::Ready => admin::ready(&call, connection),
+            Operation::Ready => admin::ready(call, connection),
             Operation::Health => Box::pin(admin::health(call, connection)).await,
             Operation::OpenApi => Ok(openapi::document()),
             Operation::Admin(operation) => Box::pin(admin::execute(call, operation)).await,

@@ -40,15 +40,13 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
         return Err(Error::new(ErrorCode::Conflict, "masters do not read local files")
             .hint("send the request to a worker; `catstore status` lists them"));
     }
-    // The data directory is not known until the store is open.
-    node.check_open()?;
+    let data = node.info().ok_or_else(|| node.starting_error())?.data.clone();
     let Some(root) = node.files_dir().map(ToOwned::to_owned) else {
         let detail = "this worker does not read local files because it was started without --files";
         return Err(
             Error::new(ErrorCode::Forbidden, detail).hint("start it with --files DIR, or use PUT /kv/KEY")
         );
     };
-    let data = node.info().map(|info| info.data.clone()).unwrap_or_default();
     let token_files: Vec<_> = node.options().tokens.iter().flat_map(|file| file.paths()).cloned().collect();
     let file = blocking(move || local_file::open_below(&root, &data, &token_files, &path)).await?;
     let content_type = file.content_type.clone();
@@ -84,7 +82,6 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     call.caller.check_all_keys(None)?;
     let group = call.index()?;
     let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
-    call.node.check_open()?;
     check_group(call.node, group)?;
     let what =
         crate::server::auth::with_restore_point(call.node, call.caller, None, format!("clear group {group}"))

@@ -3,6 +3,7 @@
 use crate::api::Cause;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
+use crate::node::Node;
 
 pub(super) const NO_AUTH: CommandError =
     CommandError::new("NOAUTH Authentication required.").with_kind(CommandErrorKind::Unauthorized);
@@ -44,6 +45,11 @@ pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
 #[inline(never)]
 fn error_among(replies: &[Reply]) -> Option<&CommandError> {
     replies.iter().filter_map(|reply| error_of(reply, false)).min_by_key(|error| cause_of(error).is_none())
+}
+
+/// Returns whether `node` closes the connection instead of replying with `error`, so that the client turns to another node.
+pub(super) fn calls_for_hanging_up(error: &CommandError, node: &Node) -> bool {
+    cause_of(error) == Some(Cause::Unavailable) && node.is_at_fault()
 }
 
 /// Maps an error reply to an HTTP status code, for the metrics.

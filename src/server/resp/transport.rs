@@ -169,6 +169,13 @@ impl Transport {
         write_line(&mut self.output, b'-', text);
     }
 
+    /// Sends the finished replies if that needs no waiting, and returns the error with which the connection must end.
+    #[cold]
+    pub(super) fn hang_up(&mut self) -> io::Error {
+        let _ = self.write_now();
+        io::Error::new(io::ErrorKind::ConnectionAborted, "this node cannot serve the client")
+    }
+
     /// Buffers `reply` if it is short and there is room. Otherwise returns `false`, and the caller must use
     /// [`Transport::write_reply`].
     pub(super) fn try_write_reply(&mut self, reply: &Reply) -> bool {

@@ -18,11 +18,12 @@ fn wait_for_health(node: &Node, healthy: bool) {
     wait_until(&format!("the health checks of {} report {status}", node.ready_line), || {
         node.get("/livez").assert_status(200);
         let http_status_matches = ["/health", "/readyz"].iter().all(|path| node.get(path).status == status);
-        // A node that is cut off closes its connections.
-        let mut client = Redis::connect(node.port).unwrap();
-        let pong = client.query("PING").ok()? == Value::Simple("PONG".into());
-        let is_master = client.query("ROLE").ok()?.text().starts_with("master");
-        (http_status_matches && pong == healthy && is_master == healthy).then_some(())
+        // A node that cannot serve may hang up.
+        let query = |command| Redis::connect(node.port).unwrap().query(command).ok();
+        let pong = query("PING") == Some(Value::Simple("PONG".into()));
+        let is_master = query("ROLE").is_some_and(|reply| reply.text().starts_with("master"));
+        // Whether an unhealthy node is still a master depends on whether its clients have anywhere else to go.
+        (http_status_matches && pong == healthy && (is_master || !healthy)).then_some(())
     });
 }
 

@@ -53,17 +53,17 @@ fn wipe(server: &mut Node) {
     std::fs::remove_dir_all(&server.data).unwrap();
 }
 
-/// Asserts that `server` tells its clients the `reason` for its wait, and only the `kind` without authentication.
+/// Asserts that `server` tells its HTTP clients the `reason` for its wait, and only the `kind` without authentication.
 fn assert_explains(env: &TestEnv, server: &Node, reason: &str, kind: &str) {
     wait_until(reason, || env.run_at(server, &["status"]).stderr.contains(reason).then_some(()));
     for path in ["/cluster", "/health", "/master", "/kv/key", "/kv"] {
         let text = server.get(path).assert_problem(503, "starting").text();
         assert!(text.contains(reason), "{path}: {text}");
     }
-    let mut redis = Redis::connect(server.port).unwrap();
+    // A Redis client would not try another server after an error reply.
     for command in ["PING", "GET key", "DBSIZE", "PUBLISH a b"] {
-        redis.query(command).unwrap().assert_error("LOADING");
-        redis.query(command).unwrap().assert_error(reason);
+        let reply = Redis::connect(server.port).unwrap().query(command);
+        assert!(reply.is_err(), "{command}: {reply:?}");
     }
     let text = server.get("/readyz").assert_problem(503, "not_ready").text();
     assert!(text.contains(kind) && !text.contains(reason), "{text}");

@@ -74,11 +74,11 @@ fn master_that_has_no_topology_yet_does_not_describe_an_empty_cluster() {
     let port = free_port();
     let spec = env.node_spec("master", port, &["--join", &free_port().to_string()]);
     let _master = ChildGuard(spec.command().stderr(Stdio::null()).spawn().unwrap());
-    let mut redis = wait_until("the master listens", || Redis::connect(port).ok());
+    wait_until("the master listens", || Redis::connect(port).ok());
     for command in ["GET a", "BLPOP a 1", "DBSIZE", "SCAN 0", "PUBLISH a b"] {
-        redis.query(command).unwrap().assert_error("LOADING");
+        let reply = Redis::connect(port).unwrap().query(command);
+        assert!(reply.is_err(), "{command}: {reply:?}");
     }
-    assert!(redis_text(port, "INFO persistence").contains("loading:1"));
     for path in ["/cluster", "/master", "/kv/a", "/kv", "/watch", "/clear/0"] {
         try_get(port, path).unwrap().assert_problem(503, "starting");
     }

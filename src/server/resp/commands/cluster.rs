@@ -171,7 +171,7 @@ fn cluster(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("MYSHARDID", 2) => bulk(describe.id(node.group().unwrap_or(u32::MAX))),
         ("INFO", 2) => bulk(cluster_info(&node.current_view(), &map)),
         // A cluster client then asks another node.
-        ("SLOTS" | "SHARDS" | "NODES" | "REPLICAS" | "SLAVES", _) if node.is_cut_off() || !has_slots => {
+        ("SLOTS" | "SHARDS" | "NODES" | "REPLICAS" | "SLAVES", _) if !has_slots => {
             return Err(CommandError::new("CLUSTERDOWN this node cannot serve requests; use another node")
                 .with_kind(CommandErrorKind::Unavailable));
         }

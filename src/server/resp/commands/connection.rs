@@ -65,7 +65,7 @@ pub(super) fn client_row(subcommand: &[u8]) -> Option<&'static Spec> {
     rows.into_iter().find(|(name, _)| subcommand.eq_ignore_ascii_case(name.as_bytes())).map(|(_, spec)| spec)
 }
 
-/// `PING` is the health check of Redis clients and proxies, so it fails whenever `/health` does. Like any other command,
+/// `PING` is the health check of Redis clients and proxies, so it fails whenever other commands would. Like those,
 /// it first waits for an election.
 async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
     const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -74,9 +74,10 @@ async fn ping(session: &Session, args: &Args<'_>) -> CommandResult {
     }
     let node = &session.node;
     let mut deadline = None;
-    while let Err(error) = node.check_health() {
+    while let Err(error) = node.check_serving() {
         let deadline = *deadline.get_or_insert_with(|| Instant::now() + node.options().command_timeout);
-        if error.code() != ErrorCode::NoQuorum || node.is_cut_off() || Instant::now() >= deadline {
+        let may_pass = matches!(error.code(), ErrorCode::NoQuorum | ErrorCode::Stalled);
+        if !may_pass || node.is_cut_off() || Instant::now() >= deadline {
             // Clients treat `LOADING` as temporary, and keep retrying.
             return Err(
                 CommandError::from(format!("LOADING {error}")).with_kind(CommandErrorKind::Unavailable)

@@ -60,7 +60,7 @@ fn configure_sync(session: &mut Session, args: &Args<'_>) -> CommandResult {
 
 /// The fields of `INFO persistence`, separated by spaces.
 pub(super) fn info(node: &Node) -> String {
-    let is_loading = node.check_health().is_err_and(|error| error.code() == ErrorCode::Starting);
+    let is_loading = node.check_serving().is_err_and(|error| error.code() == ErrorCode::Starting);
     let status = if is_loading || node.check_open().is_ok() { "ok" } else { "err" };
     format!(
         "loading:{} rdb_changes_since_last_save:0 rdb_bgsave_in_progress:{} rdb_last_save_time:{} \

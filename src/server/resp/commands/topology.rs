@@ -39,11 +39,6 @@ impl Standing {
                 Port::Main => Standing::standalone(session),
                 Port::SentinelData | Port::Cluster => Standing::by_leader(session),
             },
-            Replication::Master | Replication::ReplicaOf(_) if session.node.is_cut_off() => {
-                // The client would remember this role for a minute, even if the node recovered at once.
-                session.connection.close_input();
-                Standing::Replica { master: None, is_connected: false }
-            }
             Replication::Master => Standing::Master(Vec::new()),
             Replication::ReplicaOf(address) => {
                 let view = session.node.view();
@@ -58,12 +53,10 @@ impl Standing {
     }
 
     fn standalone(session: &Session) -> Standing {
-        match session.node.check_health() {
+        match session.node.check_serving() {
             Ok(()) => Standing::Master(Vec::new()),
             // The clients of a failed leader arrive during the election. Their commands can wait for it.
-            Err(error) if error.code() == ErrorCode::NoQuorum && !session.node.is_cut_off() => {
-                Standing::Master(Vec::new())
-            }
+            Err(error) if error.code() == ErrorCode::NoQuorum => Standing::Master(Vec::new()),
             Err(_) => Standing::Replica { master: None, is_connected: false },
         }
     }
