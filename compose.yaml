@@ -3,6 +3,9 @@
 #   docker compose up --detach --wait
 #   docker compose exec alpha catstore put A happy
 #   docker compose exec alpha catstore status
+#   docker compose exec alpha catstore database create shop
+#
+# The last command prints a URL for the other containers of this project. Its host, catstore, stands for the servers that run.
 #
 # Requests from the host need the token that is generated on the first start:
 #
@@ -28,9 +31,13 @@ x-server: &server
   command: server --peers alpha,beta,gamma
   environment:
     CATSTORE_TOKEN_FILE: /etc/catstore/token
+    CATSTORE_SHARED_ADDRESS: catstore
     # These ports are not published, because they send clients to names that only other containers can resolve.
     CATSTORE_SENTINEL_PORT: 26379
     CATSTORE_CLUSTER_PORT: 7379
+  networks:
+    default:
+      aliases: [catstore]
   depends_on:
     create-token:
       condition: service_completed_successfully

@@ -40,9 +40,42 @@ pub fn parse_address(text: &str) -> Result<String> {
     let is_host = is_name || ipv6.is_some_and(|ipv6| ipv6.parse::<Ipv6Addr>().is_ok());
     match digits.parse::<u16>() {
         Ok(port) if is_host && port > 0 && !digits.starts_with('+') => Ok(format!("{host}:{port}")),
-        _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {text:?}"))
+        _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {:?}", hide_credentials(text)))
             .hint("use 3000, host, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
     }
+}
+
+/// Replaces the user and the password of each URL in `text`, so that it can be shown.
+///
+/// # Examples
+///
+/// ```
+/// use catstore_client::hide_credentials;
+///
+/// assert_eq!(hide_credentials("redis://default:secret@db1:3000"), "redis://default:TOKEN@db1:3000");
+/// assert_eq!(hide_credentials("http://db1:3000"), "http://db1:3000");
+/// ```
+pub fn hide_credentials(text: &str) -> String {
+    text.split_inclusive(char::is_whitespace).map(hide_credentials_in_word).collect()
+}
+
+fn hide_credentials_in_word(word: &str) -> String {
+    let (scheme, rest) = word.split_at(word.find("://").map_or(0, |position| position + "://".len()));
+    if let Some((credentials, host)) = rest.rsplit_once('@')
+        && (!scheme.is_empty() || credentials.contains(':'))
+    {
+        return format!("{scheme}default:TOKEN@{host}");
+    }
+    // A URL that was cut short has its password in the place of the port.
+    if let Some((user, password)) = rest.split_once(':')
+        && scheme.contains("redis")
+        && !user.starts_with('[')
+        && password.bytes().take_while(u8::is_ascii_alphanumeric).count() > "65535".len()
+    {
+        let space = &password[password.trim_end().len()..];
+        return format!("{scheme}{user}:TOKEN{space}");
+    }
+    word.to_owned()
 }
 
 #[cfg(test)]

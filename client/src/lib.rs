@@ -106,7 +106,7 @@ mod watch;
 mod tests;
 
 pub use crate::api::{ChangedKey, CollectionPage, Condition, Item, KeyType, WatchReset};
-pub use address::{DEFAULT_PORT, parse_address};
+pub use address::{DEFAULT_PORT, hide_credentials, parse_address};
 pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{PutOptions, PutResponse, Scan, Value};
 pub use stat::KeyStat;

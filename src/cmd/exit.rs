@@ -3,6 +3,7 @@
 use super::Cli;
 use super::terminal::logging::{self, LogFormat};
 use super::terminal::output;
+use crate::client::hide_credentials;
 use crate::error::{Error, ErrorCode};
 use crate::telemetry::stderr;
 use clap::error::ErrorKind;
@@ -16,7 +17,7 @@ pub fn main() -> ExitCode {
         Err(error) if !error.use_stderr() => error.exit(),
         Err(error) if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => error.exit(),
         Err(error) => {
-            let message = output::format_usage_error(&error.render().to_string());
+            let message = output::format_usage_error(&hide_credentials(&error.render().to_string()));
             match LogFormat::from_raw_args() {
                 LogFormat::Text => output::eprint_line(message),
                 LogFormat::Json => {

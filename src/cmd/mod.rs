@@ -18,6 +18,7 @@ mod help;
 mod installed;
 mod keys;
 mod options;
+mod redis_url;
 mod run;
 mod terminal;
 mod transfer;

@@ -1,10 +1,11 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
 use super::installed::InstalledCluster;
+use super::redis_url::RedisUrl;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_name, find_database};
-use crate::client::{Client, ClientBuilder, parse_address};
+use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -43,8 +44,15 @@ pub struct AuthArgs {
 /// Options shared by all client commands.
 #[derive(Debug, Clone, clap::Args)]
 pub struct ClientArgs {
-    /// Comma-separated addresses of any nodes in the cluster [default: as in /etc/catstore/catstore.env, or 127.0.0.1:3000]
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    /// Comma-separated addresses of any nodes in the cluster, or the URL of a database [default: as in
+    /// /etc/catstore/catstore.env, or 127.0.0.1:3000]
+    #[arg(
+        long,
+        value_name = "ADDR,…",
+        value_delimiter = ',',
+        env = "CATSTORE_MASTER",
+        hide_env_values = true
+    )]
     pub master: Vec<String>,
     /// Credentials.
     #[command(flatten)]
@@ -72,6 +80,10 @@ pub struct NodeArgs {
     /// Address at which other nodes and clients reach this node
     #[arg(long, value_name = "ADDR", env = "CATSTORE_ADVERTISE")]
     pub advertise: Option<String>,
+    /// Address at which applications reach all nodes, such as a load balancer. It goes into the URLs of databases
+    /// [default: the name that the certificates share]
+    #[arg(long, value_name = "ADDR", env = "CATSTORE_SHARED_ADDRESS")]
+    shared_address: Option<String>,
     /// Join only this cluster, and never create one, so that machines which boot without their volumes wait.
     /// `catstore status` shows the ID
     #[arg(long, value_name = "ID", env = "CATSTORE_CLUSTER_ID", value_parser = parse_cluster_id)]
@@ -162,7 +174,7 @@ impl ClientArgs {
     pub fn as_options(&self) -> String {
         let mut options = String::new();
         if !self.master.is_empty() {
-            options += &format!(" --master {}", text::shell_quote(&self.master.join(",")));
+            options += &format!(" --master {}", text::shell_quote(&hide_credentials(&self.master.join(","))));
         }
         for (option, path) in [("--token-file", &self.token.token_file), ("--ca", &self.token.ca)] {
             if let Some(path) = path {
@@ -170,6 +182,15 @@ impl ClientArgs {
             }
         }
         options
+    }
+
+    /// Returns the first address in `--master`, as `host:port`.
+    pub fn given_address(&self) -> Result<Option<String>> {
+        let named = without_blanks(&self.master);
+        if let Some(url) = RedisUrl::find(&named)? {
+            return Ok(Some(url.address));
+        }
+        named.first().map(|text| parse_address(text.trim().trim_start_matches("https://"))).transpose()
     }
 
     /// Connects to the configured cluster.
@@ -224,6 +245,9 @@ fn connect_with(
 ) -> Result<Client> {
     let connect = |addresses: &[String], auth: &AuthArgs| configure(builder(addresses, auth)?).connect();
     let named = without_blanks(addresses);
+    if let Some(url) = RedisUrl::find(&named)? {
+        return configure(builder_for_url(url, auth)?).connect();
+    }
     match InstalledCluster::load() {
         Ok(Some(installed)) => installed.connect(&named, auth, connect),
         Err(error) if named.is_empty() && *auth == AuthArgs::default() => Err(error),
@@ -241,6 +265,26 @@ fn builder(addresses: &[String], auth: &AuthArgs) -> Result<ClientBuilder> {
     }
     let builder = Client::builder(&masters_or_default(addresses).join(","));
     Ok(builder.token(auth.read_token()?).ca_file(auth.ca.clone()).on_retry(output::set_status_line))
+}
+
+/// The token in `url` takes the place of any token file, so that a command has no more rights than the application.
+fn builder_for_url(url: RedisUrl, given: &AuthArgs) -> Result<ClientBuilder> {
+    let mut auth = given.clone();
+    if url.has_tls && auth.ca.is_none() {
+        auth.ca = InstalledCluster::load().ok().flatten().and_then(|installed| installed.auth.ca);
+    }
+    if url.has_tls && auth.ca.is_none() {
+        return Err(Error::new(
+            ErrorCode::Usage,
+            "a rediss:// URL needs the certificate of the cluster's CA",
+        )
+        .hint("add --ca catstore-ca.pem"));
+    }
+    if url.token.is_none() {
+        return builder(&[url.address], &auth);
+    }
+    auth.token_file = None;
+    Ok(builder(&[url.address], &auth)?.token(url.token))
 }
 
 /// Explains why a command cannot read a file with settings or credentials.
@@ -300,6 +344,7 @@ impl NodeArgs {
             port,
             data,
             advertise: self.advertise.as_deref().map(parse_advertised).transpose()?,
+            shared_address: self.shared_address.as_deref().map(|text| parse_peer(text, port)).transpose()?,
             allow_hosts: self.allow_host.clone(),
             tokens: self.token.file().map(Tokens::open).transpose()?,
             tls,

@@ -159,6 +159,8 @@ def run_pods(objects):
         groups = lambda: [(group["slots"], len(group["voters"])) for group in status(env)["groups"]]
         wait_until("the groups have their slots and voters", lambda: groups() == expected)
         assert run(BINARY, "get", "A", env=pods[0][1]) == "happy"
+        url = run(BINARY, "database", "create", "shop", env=env)
+        assert "@catstore.default.svc:3000" in url, url
         for monitor in [each for each in objects if each["kind"] == "ServiceMonitor"]:
             credentials = monitor["spec"]["endpoints"][0]["authorization"]["credentials"]
             token = secrets[credentials["name"]][credentials["key"]].decode()

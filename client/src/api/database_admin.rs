@@ -218,6 +218,8 @@ pub struct IssuedToken {
     pub token: String,
     /// `redis://default:TOKEN@HOST:PORT/NUMBER`, or `rediss://` with TLS.
     pub url: String,
+    /// Whether the address in the URL is known to stand for all nodes. Otherwise it is the one that the request was sent to.
+    pub is_address_shared: bool,
     /// Whether the cluster has a token file. Without one, a client that sends no token is an administrator.
     pub has_token_file: bool,
     /// See [`DatabaseProgress::unconfirmed`].

@@ -4,12 +4,13 @@ use super::database_table;
 use super::rebalance::find_group;
 use crate::access::Databases;
 use crate::api::{
-    DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus, IssuedToken, Layout,
-    NewDatabase, NewToken, TokenStatus, check_name,
+    ClusterView, DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus,
+    IssuedToken, Layout, NewDatabase, NewToken, TokenStatus, check_name,
 };
 use crate::client::Client;
 use crate::cluster::topology::check_settings;
 use crate::cmd::options::{ClientArgs, parse_database, parse_size};
+use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -193,7 +194,16 @@ impl CommonArgs {
         if self.json { output::write_json(document) } else { output::write(lines.as_bytes()) }
     }
 
-    fn print_token(&self, issued: &IssuedToken) -> Result<()> {
+    fn print_token(&self, client: &Client, mut issued: IssuedToken) -> Result<()> {
+        if !issued.is_address_shared {
+            // The request went to a master, whichever address the operator gave.
+            let mut url = RedisUrl::parse(&issued.url)?;
+            if let Some(address) = self.client.given_address()? {
+                issued.url = issued.url.replace(&format!("@{}", url.address), &format!("@{address}"));
+                url.address = address;
+            }
+            warn_of_single_address(&client.cached_view(), &url.address);
+        }
         if !issued.has_token_file {
             output::eprint_line(
                 "warning: the cluster has no token file, so a client without a token is an admin of every database; see \
@@ -206,8 +216,28 @@ impl CommonArgs {
             issued.token_name
         ));
         super::token::restrict_redirected_stdout();
-        self.print(issued, &format!("{}\n", issued.url))
+        self.print(&issued, &format!("{}\n", issued.url))
     }
+}
+
+/// Says that an application would depend on one node, in a cluster that can survive the loss of that node.
+fn warn_of_single_address(view: &ClusterView, address: &str) {
+    if view.groups.iter().all(|group| group.members.len() < 2) {
+        return;
+    }
+    let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+    let is_node = view.masters.iter().chain(workers).any(|known| known == address);
+    let problem = if is_node {
+        format!(
+            "{address} is one server of several, and an application with this URL stops when that server does"
+        )
+    } else {
+        format!("if {address} is one server, an application with this URL stops when that server does")
+    };
+    output::eprint_line(format!(
+        "warning: {problem}; put the address of a load balancer into the URL, and start the servers with \
+         --shared-address ADDR to have it printed"
+    ));
 }
 
 fn warn_of_unconfirmed(addresses: &[String], consequence: &str) {
@@ -227,9 +257,10 @@ impl CreateArgs {
             pinned_to: self.group.as_deref().map(|group| find_group(client, group)).transpose()?,
             secret: None,
         })?;
-        self.common.print_token(&issued)?;
+        let number = issued.number;
+        self.common.print_token(client, issued)?;
         if self.group.is_some() && !self.no_wait {
-            wait_until_settled(client, issued.number)?;
+            wait_until_settled(client, number)?;
         }
         Ok(())
     }
@@ -359,7 +390,7 @@ impl TokenArgs {
         if let Some(name) = self.name {
             let issued =
                 client.create_token(number, &NewToken { name, read_only: self.read_only, secret: None })?;
-            return self.common.print_token(&issued);
+            return self.common.print_token(client, issued);
         }
         if let Some(name) = self.revoke {
             let unconfirmed = client.revoke_token(number, &name)?;

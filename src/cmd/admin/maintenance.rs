@@ -6,6 +6,7 @@ use crate::api::{ClusterView, GroupState, MasterStatus, NodeState, Problem, Prom
 use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
 use crate::cmd::options::{AuthArgs, ClientArgs, connect};
+use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -136,7 +137,9 @@ impl CloseArgs {
 fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
     match (masters, addresses) {
         ([only], _) => Ok(only.clone()),
-        (_, [address]) => parse_address(address),
+        (_, [address]) => {
+            RedisUrl::find(addresses)?.map_or_else(|| parse_address(address), |url| Ok(url.address))
+        }
         _ => Err(Error::new(ErrorCode::Usage, format!("this cluster has {} masters", masters.len()))
             .hint(format!("pass --master with one of: {}", masters.join(", ")))),
     }

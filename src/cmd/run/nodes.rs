@@ -69,7 +69,13 @@ pub struct MasterArgs {
     /// Comma-separated addresses of the cluster's nodes. A master with an empty data directory does not create a
     /// cluster if one of them belongs to one already; it rejoins that cluster, or exits. If it is in the list itself, it
     /// waits for all of them, as a server waits for its --peers
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    #[arg(
+        long,
+        value_name = "ADDR,…",
+        value_delimiter = ',',
+        env = "CATSTORE_MASTER",
+        hide_env_values = true
+    )]
     master: Vec<String>,
     /// Replace this lost master; the new master gets its own address and index
     #[arg(long, value_name = "IDX", env = "CATSTORE_REPLACE", requires = "join")]
@@ -95,7 +101,13 @@ pub struct WorkerArgs {
     #[arg(value_name = "PORT", env = "CATSTORE_PORT")]
     port: u16,
     /// Comma-separated master addresses [default: $MASTER, or 127.0.0.1:3000]
-    #[arg(long, value_name = "ADDR,…", value_delimiter = ',', env = "CATSTORE_MASTER")]
+    #[arg(
+        long,
+        value_name = "ADDR,…",
+        value_delimiter = ',',
+        env = "CATSTORE_MASTER",
+        hide_env_values = true
+    )]
     master: Vec<String>,
     /// Join the group of this worker as a replica, even if that worker has since been removed. In an empty cluster,
     /// --clone 0 creates worker 0 [default: $CLONE]

@@ -58,6 +58,8 @@ pub struct NodeOptions {
     pub data: PathBuf,
     /// The address (`host` or `host:port`) at which other nodes and clients reach this node.
     pub advertise: Option<String>,
+    /// The address (`host:port`) at which applications reach all nodes, such as that of a load balancer.
+    pub shared_address: Option<String>,
     /// Additional host names to accept in `Host` headers.
     pub allow_hosts: Vec<String>,
     /// The accepted tokens. With `None`, requests are not authenticated.
@@ -210,6 +212,7 @@ impl NodeOptions {
     pub fn host_names(&self) -> Vec<String> {
         let mut names = self.allow_hosts.clone();
         names.extend(self.advertise.clone());
+        names.extend(self.shared_address.clone());
         names.push(self.host.clone());
         names
     }
@@ -242,6 +245,7 @@ mod tests {
             port: 3001,
             data: "/my data".into(),
             advertise: advertise.map(str::to_owned),
+            shared_address: None,
             allow_hosts: Vec::new(),
             tokens: None,
             tls: None,

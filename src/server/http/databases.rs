@@ -139,20 +139,23 @@ fn report(progress: &DatabaseProgress, is_complete: bool) -> HttpResponse {
     response
 }
 
-/// Returns the address in the URL of a new token. A name that all nodes share outlives this node.
-fn address_for_applications(call: &Call<'_>) -> String {
-    let own = call.node.address();
-    // Behind a mapped port, only the address that the client has used is reachable.
+/// Returns the address that the client has used. Behind a mapped port, no other is reachable.
+fn requested_address<'a>(call: &Call<'a>) -> &'a str {
     let host = call.header(HOST).and_then(|host| str::from_utf8(host).ok());
-    let used = host.filter(|host| address::split(host).1.is_some()).unwrap_or(own);
-    if let Some(tls) = &call.node.options().tls
-        && let Some(name) = tls.shared_name(address::host_of(own))
-        && let Some(port) = address::split(own).1
-        && address::split(used).1 == Some(port)
-    {
-        return address::join(&name, port);
+    host.filter(|host| address::split(host).1.is_some()).unwrap_or(call.node.address())
+}
+
+/// Returns the address that stands for all nodes, if this node knows one.
+fn shared_address(call: &Call<'_>) -> Option<String> {
+    let options = call.node.options();
+    if options.shared_address.is_some() {
+        return options.shared_address.clone();
     }
-    used.to_owned()
+    let own = call.node.address();
+    let name = options.tls.as_ref()?.shared_name(address::host_of(own))?;
+    let port = address::split(own).1?;
+    let is_port_mapped = address::split(requested_address(call)).1 != Some(port);
+    (!is_port_mapped).then(|| address::join(&name, port))
 }
 
 /// Hands out a token, unless an earlier policy could still apply to what it writes.
@@ -164,12 +167,14 @@ fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &Token
     let number = progress.database.number;
     let token = secret.token(number);
     let scheme = if options.tls.is_some() { "rediss" } else { "redis" };
-    let address = address_for_applications(call);
+    let shared = shared_address(call);
+    let address = shared.as_deref().unwrap_or(requested_address(call));
     let issued = IssuedToken {
         number,
         name: progress.database.settings.name,
         token_name: name.to_owned(),
         url: format!("{scheme}://default:{token}@{address}/{number}"),
+        is_address_shared: shared.is_some(),
         token,
         has_token_file: options.tokens.is_some(),
         unconfirmed: progress.unconfirmed,

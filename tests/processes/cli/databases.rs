@@ -302,3 +302,33 @@ fn killed_import_leaves_no_pin() {
     drop(import);
     wait_until("the pin is gone", || settings(&cluster.server, 0)["pinned_to"].is_null().then_some(()));
 }
+
+#[test]
+fn printed_url_works_as_the_master_option_and_its_token_is_never_echoed() {
+    let cluster = Cluster::start();
+    let created = run(&cluster, "database create shop --json", 0).json();
+    let url = created["url"].as_str().unwrap();
+    let token = created["token"].as_str().unwrap();
+    cluster.env.run(&["put", "cart", "full", "--master", url]).assert_exit(0);
+    assert_eq!(run(&cluster, "get cart --db shop", 0).text(), "full");
+
+    let closed_port = url.replace(&cluster.server.address(), "127.0.0.1:1");
+    for line in [
+        format!("status --master {url}"),
+        format!("status {url}"),
+        format!("get cart --master {closed_port}"),
+        format!("get cart --master {url}0"),
+        format!("get cart --master {url},3000"),
+        format!("get cart --master {}", url.replace("redis:", "rediss:")),
+        format!("get cart --master {}", url.replace("redis:", "http:")),
+        format!("get cart --url={url}"),
+        format!("worker 0 --data w --master {url}"),
+        "get --help".to_owned(),
+    ] {
+        let mut command = cluster.env.command(binary());
+        command.args(line.split(' ')).env("CATSTORE_MASTER", url);
+        let output = catstore_harness::run_command(command, &[]);
+        let text = output.text() + &output.stderr;
+        assert!(!text.is_empty() && !text.contains(token), "{line}: {text}");
+    }
+}

@@ -7,6 +7,7 @@ mod leader_failures;
 mod master_outage;
 mod master_recovery;
 mod network_partition;
+mod one_address;
 mod quorum_loss;
 mod replica_failures;
 mod rolling_restart;

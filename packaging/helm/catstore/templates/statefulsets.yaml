@@ -106,6 +106,9 @@ spec:
             - {name: CATSTORE_CA, value: /etc/catstore/tls/ca.crt}
             - {name: CATSTORE_TLS_CERT, value: /etc/catstore/tls/tls.crt}
             - {name: CATSTORE_TLS_KEY, value: /etc/catstore/tls/tls.key}
+            {{- else }}
+            # The URLs of databases name the Service. With TLS, they have the name in the certificate.
+            - {name: CATSTORE_SHARED_ADDRESS, value: "{{ $name }}.{{ $.Release.Namespace }}.svc"}
             {{- end }}
           ports:
             - {name: catstore, containerPort: {{ $.Values.port }}}

@@ -1,0 +1,93 @@
+//! The URL that `catstore database create` prints, as the value of `--master`.
+
+use crate::api::database_of_token;
+use crate::client::{hide_credentials, parse_address};
+use crate::encoding::percent;
+use crate::error::{Error, ErrorCode, Result};
+
+/// `redis://[USER:TOKEN@]HOST[:PORT][/NUMBER]`, or `rediss://` with TLS. The user is ignored.
+pub struct RedisUrl {
+    /// `host:port`.
+    pub address: String,
+    pub token: Option<String>,
+    pub has_tls: bool,
+}
+
+impl RedisUrl {
+    /// Returns the URL among the values of `--master`, if there is one.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Usage`] if the URL is invalid, or is not the only value.
+    pub fn find(values: &[String]) -> Result<Option<RedisUrl>> {
+        if !values.iter().any(|text| split_scheme(text).is_some()) {
+            return Ok(None);
+        }
+        match values {
+            [text] => RedisUrl::parse(text).map(Some),
+            _ => Err(Error::new(ErrorCode::Usage, "a Redis URL must be the only value of --master")
+                .hint("write a comma in its token as %2C")),
+        }
+    }
+
+    /// Parses a URL. The error does not contain the token.
+    pub fn parse(text: &str) -> Result<RedisUrl> {
+        let invalid = || {
+            Error::new(ErrorCode::Usage, format!("invalid URL {:?}", hide_credentials(text)))
+                .hint("use the URL that `catstore database create` printed")
+        };
+        let (has_tls, rest) = split_scheme(text).ok_or_else(invalid)?;
+        let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        // Options such as Celery's `ssl_cert_reqs` are meant for other clients.
+        let rest = rest.split('?').next().unwrap_or_default();
+        let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let address = parse_address(address).map_err(|_| invalid())?;
+
+        let password = credentials.split_once(':').map_or(credentials, |(_, password)| password);
+        let token = percent::decode(password.as_bytes()).map_err(|_| invalid())?;
+        let token = String::from_utf8(token).map_err(|_| invalid())?;
+
+        // A command must not silently work on another database than the URL names.
+        let database = database_of_token(&token).unwrap_or(0);
+        if !path.is_empty() && path != database.to_string() {
+            return Err(invalid().hint("omit the path, and select the database with --db"));
+        }
+        Ok(RedisUrl { address, token: Some(token).filter(|token| !token.is_empty()), has_tls })
+    }
+}
+
+/// Returns whether a Redis URL asks for TLS, and what follows its scheme.
+fn split_scheme(text: &str) -> Option<(bool, &str)> {
+    match text.trim().split_once("://")? {
+        ("redis", rest) => Some((false, rest)),
+        ("rediss", rest) => Some((true, rest)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_have_an_address_and_may_have_a_token() {
+        for (text, address, token, has_tls) in [
+            ("redis://cats", "cats:3000", None, false),
+            ("rediss://default:secret@cats:1/0?ssl_cert_reqs=required", "cats:1", Some("secret"), true),
+            ("redis://:se%2Ccr/e@t@[::1]:1/", "[::1]:1", Some("se,cr/e@t"), false),
+        ] {
+            let url = RedisUrl::parse(text).unwrap();
+            assert_eq!((&*url.address, url.token.as_deref(), url.has_tls), (address, token, has_tls));
+        }
+    }
+
+    #[test]
+    fn errors_do_not_contain_the_token() {
+        for text in
+            ["redis://a:secret@", "redis://a:secret@cats/5", "redis://a:secret", "redis://a:secret%@cats"]
+        {
+            let error = RedisUrl::parse(text).err().unwrap();
+            assert!(!error.to_string().contains("secret"), "{error}");
+        }
+    }
+}
