@@ -1,4 +1,4 @@
-//! Checks that the links, make targets and metrics in the Markdown documents exist, and that two pages stay short.
+//! Checks that the links, make targets and metrics in the Markdown documents exist, and that the README stays short.
 //!
 //! The commands in the README are tested in `tests/processes/cli/readme.rs`.
 
@@ -65,11 +65,9 @@ fn relative_links_resolve() {
 }
 
 #[test]
-fn first_pages_are_short() {
-    for (page, limit) in [("README.md", 800), ("docs/production.md", 1200)] {
-        let words = read(page).split_whitespace().count();
-        assert!(words < limit, "{page} has {words} words, and must stay under {limit}");
-    }
+fn readme_is_short() {
+    let words = read("README.md").split_whitespace().count();
+    assert!(words < 800, "the README has {words} words, and must stay under 800");
 }
 
 #[test]

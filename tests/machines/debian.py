@@ -14,7 +14,7 @@ from pathlib import Path
 
 from tests.harness import ROOT, network, run, wait_until
 
-PACKAGES = "systemd,dbus,sudo,openssh-server,ca-certificates,curl,redis-tools,prometheus"
+PACKAGES = "systemd,dbus,sudo,openssh-server,ca-certificates,curl,redis-tools,prometheus,haproxy"
 # The user `reader` may use sudo, and log in to every machine.
 CUSTOMIZE = r"""
 useradd --create-home --shell /bin/bash reader
@@ -24,7 +24,7 @@ echo "* $(cat /etc/ssh/ssh_host_ed25519_key.pub)" >/etc/ssh/ssh_known_hosts
 echo 'KexAlgorithms curve25519-sha256' >/etc/ssh/sshd_config.d/fast.conf
 echo 'nameserver 127.0.0.1' >/etc/resolv.conf
 : >/etc/machine-id
-systemctl disable prometheus
+systemctl disable prometheus haproxy
 systemctl mask timers.target getty.target systemd-logind systemd-binfmt systemd-sysctl systemd-pstore e2scrub_reap
 systemctl mask dev-hugepages.mount sys-fs-fuse-connections.mount sys-kernel-config.mount sys-kernel-debug.mount
 systemctl mask sys-kernel-tracing.mount proc-sys-fs-binfmt_misc.automount

@@ -4,8 +4,8 @@ Meanwhile, an application uses a queue and a cache. Each section has a method of
 the section answers, and checks its outcome. Every command that catstore recommends on the way must be run, and succeed.
 Like those of the page, it is run with sudo.
 
-Stand-ins: /etc/hosts for DNS, SeaweedFS for S3, and memory for disks. Prometheus is installed beforehand, and has no
-Alertmanager. The package of the upgrade has the same binary; `make qualify SUITES=upgrade` mixes versions.
+Stand-ins: /etc/hosts for DNS, SeaweedFS for S3, and memory for disks. HAProxy and Prometheus are installed
+beforehand, and there is no Alertmanager. The package of the upgrade has the same binary; `make qualify SUITES=upgrade` mixes versions.
 
 Usage (as root): python3 -m tests.machines.production
 """
@@ -23,7 +23,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from tests.harness import BINARY, ROOT, run, wait_until
+from tests.harness import BINARY, ROOT, Process, run, wait_until
 from tests.harness.network import Site
 
 from .debian import Host, Terminal, isolate
@@ -74,32 +74,24 @@ def start_bucket(site, binary):
     return ca.read_text()
 
 
-def share_name(hosts):
-    """Makes `cats` resolve to `hosts`, in one write that does not shorten the file."""
-    with open("/etc/hosts", "r+") as file:
-        old = file.read()
-        new = re.sub(r".* cats\n", "", old) + "".join(f"{host.machine.ip} cats\n" for host in hosts)
-        file.seek(0)
-        file.write(new.ljust(len(old), "\n"))
-
-
 class Application:
     """Runs tests/clients/node/production.js."""
 
-    def __init__(self, site):
-        self.machine = site.add("application")
-        self.ca = self.machine.home / "catstore-ca.pem"
+    def __init__(self, machine):
+        self.machine, self.process = machine, None
+        self.log = machine.home / "application.log"
+        self.ca = machine.home / "catstore-ca.pem"
         self.ca.touch()
 
     def deploy(self, queue_url, cache_url):
-        for process in self.machine.processes:
-            process.kill()
-            process.wait()
-        script = ROOT / "target/clients/node/production.js"
-        self.machine.start("node", script, queue_url, cache_url, env={"NODE_EXTRA_CA_CERTS": self.ca})
+        if self.process:
+            self.process.kill()
+        command = self.machine.enter("node", ROOT / "target/clients/node/production.js", queue_url, cache_url)
+        env = self.machine.environment({"NODE_EXTRA_CA_CERTS": self.ca})
+        self.process = Process(command, self.log, cwd=self.machine.home, env=env)
 
     def events(self, kind):
-        return re.findall(rf"(?m)^{kind} ?(.*)\n", self.machine.log.read_text())
+        return re.findall(rf"(?m)^{kind} ?(.*)\n", self.log.read_text())
 
     def wait_for(self, kind):
         before = len(self.events(kind))
@@ -184,7 +176,7 @@ class Year:
         self.admin = self.add_host("admin")
         site.add("old").start("redis-server", "--protected-mode", "no", "--repl-diskless-sync-delay", 0)
         wait_until("Redis runs", lambda: run("redis-cli", "-h", "old", "ping"))
-        self.application = Application(site)
+        self.application = Application(self.add_host("app").machine)
         self.application.deploy("redis://old:6379/0", "redis://old:6379/0")
         self.errors_read = 0
         self.capture = site.directory / "capture"
@@ -225,7 +217,8 @@ class Year:
 
     def redis(self, *command):
         """Sends a command to the database of the queue."""
-        return run("redis-cli", "-e", "--cacert", self.application.ca, "-u", self.urls[0], *command).split()
+        client = ["redis-cli", "-e", "--cacert", self.application.ca, "-u", self.urls[0]]
+        return run(*self.application.machine.enter(*client, *command)).split()
 
     def prometheus(self, query):
         reply = run("curl", "-fsS", "http://admin:9090/api/v1/query", "--data-urlencode", f"query={query}")
@@ -280,7 +273,6 @@ class Year:
     def install(self):
         self.servers += map(self.add_host, ["alpha", "beta", "gamma"])
         self.alpha, self.beta, self.gamma = self.servers
-        share_name(self.servers)
         yield
         assert "tolerates 1 failure among 3 voters" in self.reader.output
         self.check_settings()
@@ -297,7 +289,11 @@ class Year:
     def create_databases(self):
         yield
         self.urls = re.findall(r"rediss://\S+@cats:\S+", self.reader.output)
-        assert len(self.urls) == 2 and self.redis("DBSIZE") == ["0"]
+        assert len(self.urls) == 2 and "warning" not in self.reader.output
+
+    def connect_applications(self):
+        yield
+        assert self.reader.output.endswith("ok\n") and self.redis("DBSIZE") == ["0"]
 
     def move_in(self):
         run("redis-cli", "-h", "old", "MSET", "schedule:daily", "report", "schedule:monthly", "invoices")
@@ -373,11 +369,6 @@ class Year:
         self.reader.type(self.gamma, "sudo " + self.reader.advice("systemctl start"))
         self.gamma.run("catstore status --wait")
 
-        # The machine that fails is the one that the application is connected to.
-        share_name([self.gamma])
-        self.application.deploy(*self.urls)
-        self.application.wait_until_working()
-        share_name([self.alpha, self.beta, self.gamma])
         self.gamma.cut_power()
         alert = 'ALERTS{alertname="CatstoreNodeDown", alertstate="firing", instance="gamma:3000"}'
         wait_until("the alert fires", lambda: self.prometheus(alert) or time.sleep(1), 180)

@@ -10,8 +10,7 @@ import Redis from "ioredis";
 
 const [queueUrl, cacheUrl] = process.argv.slice(2);
 const report = (error) => console.log("error", error.message.replaceAll("\n", " "));
-// A machine that loses power does not close its connections.
-const connect = (url) => new Redis(url, { maxRetriesPerRequest: null, socketTimeout: 15000 }).on("error", report);
+const connect = (url) => new Redis(url, { maxRetriesPerRequest: null }).on("error", report);
 
 async function repeat(step) {
   for (let number = 0; ; number++) {
