@@ -9,7 +9,9 @@ import contextlib
 import functools
 import math
 import random
+import re
 import select
+import shutil
 import socket
 import struct
 import time
@@ -70,6 +72,26 @@ class InCloud:
 class CloudCatstore(InCloud, Catstore):
     def __init__(self, directory):
         super().__init__(directory, replicas=3)
+
+
+class BalancedCatstore(CloudCatstore):
+    """Clients connect through HAProxy with the configuration of the package, but without TLS."""
+
+    port = None
+
+    def start(self):
+        super().start()
+        self.port = free_port()
+        config = (ROOT / "packaging/haproxy.cfg").read_text().replace("leads=jobs", "leads=0")
+        config = re.sub(r"(?m)^ +(user|group|default-server check-ssl) .*\n", "", config)
+        for name, port in zip(["127.0.0.1", "alpha", "beta", "gamma"], [self.port, *self.ports]):
+            config = config.replace(f"{name}:3000", f"127.0.0.1:{port}")
+        path = self.directory / "haproxy.cfg"
+        path.write_text(config)
+        haproxy = shutil.which("haproxy") or "/usr/sbin/haproxy"
+        self.helpers.append(Process([haproxy, "-n", 400, "-f", path], self.directory / "haproxy.log"))
+        reaches_leader = lambda: b"raft_role:leader" in call(self.port, "INFO", "replication")
+        self.wait_until("HAProxy prefers the leader", lambda: all(reaches_leader() for _ in range(10)))
 
 
 class CloudEtcd(InCloud, Etcd):
@@ -289,3 +311,58 @@ class Writes(Workload):
             if clock() > last_progress + driver.TIMEOUT_SECONDS:
                 raise Failure(f"no reply in {driver.TIMEOUT_SECONDS} s")
         return starts, latencies
+
+
+@dataclass(frozen=True)
+class ReadsAmongWrites(Workload):
+    """Reports the latency of reads, while a tenth of the requests are writes.
+
+    Requests arrive at random, and go to the connections in turn, whether or not the earlier ones have been answered.
+    On one connection, a read therefore waits for the writes before it.
+    """
+
+    data: Dataset
+    connections: int
+    rate: int
+
+    def _request(self, is_read):
+        key = self.data.key(random.randrange(self.data.keys))
+        # Both replies have one line.
+        return encode("STRLEN", key) if is_read else encode("SET", key, random.randbytes(self.data.size))
+
+    def run(self, server, count):
+        clock, latencies = time.perf_counter, []
+        with contextlib.ExitStack() as stack:
+            pool = [_connect(stack, server.port) for _ in range(self.connections)]
+            by_descriptor = {connection.fileno(): connection for connection in pool}
+            poller = stack.enter_context(select.epoll())
+            for connection in pool:
+                connection.sendall(encode("PING"))
+                connection.recv(16)
+                poller.register(connection, select.EPOLLIN)
+
+            # Each unanswered read has the time at which it was due, and each write has `None`.
+            pending = {connection: collections.deque() for connection in pool}
+            started, cpu = clock(), time.process_time()
+            due, sent, answered = started, 0, 0
+            while answered < count:
+                while sent < count and due <= clock():
+                    connection, is_read = pool[sent % len(pool)], random.random() >= 0.1 or sent == 0
+                    pending[connection].append(due if is_read else None)
+                    connection.sendall(self._request(is_read))
+                    due, sent = due + random.expovariate(self.rate), sent + 1
+                timeout = max(0, due - clock()) if sent < count else driver.TIMEOUT_SECONDS
+                if not select.select([poller], [], [], timeout)[0] and sent == count:
+                    raise Failure(f"no reply in {driver.TIMEOUT_SECONDS} s")
+                for descriptor, _ in poller.poll(0):
+                    connection = by_descriptor[descriptor]
+                    data = connection.recv(65536)
+                    if not data or b"-" in data:
+                        raise Failure(f"unexpected reply {data[:200]!r}")
+                    for _ in range(data.count(b"\n")):
+                        answered += 1
+                        if was_due := pending[connection].popleft():
+                            latencies.append(clock() - was_due)
+            seconds, cpu = clock() - started, time.process_time() - cpu
+        figures = _distribution(latencies)
+        return Run(count, seconds, figures["p99_ms"], cpu, figures["p50_ms"])

@@ -20,6 +20,7 @@ TEMPLATES = Path(__file__).parent
 # The headings in page.md, and the sections that they report.
 CHAPTERS = {
     "Three replicas in three zones": ["cloud"],
+    "Reads in three zones": ["cloud_reads"],
     "Jobs in three zones": ["cloud_jobs"],
     "A steady run": ["steady"],
     "Strings on one machine": ["strings", "connections", "replicas", "mixed"],
@@ -80,6 +81,15 @@ def _cloud_table(results):
     ]
     header = ["Server", "A failover can lose", "1 client: median (ms)", "2,000 a second: median (ms)", "p99 (ms)"]
     return _table([*header, "50 clients: writes/s"], rows)
+
+
+def _read_table(results):
+    servers, fields = ["catstore", "Redis, usual"], ["p50_ms", "p99_ms"]
+    rows = [
+        [case.title, *(_value(case, server, field) for field in fields for server in servers)]
+        for case in results.cases("cloud_reads")
+    ]
+    return _table(["Latency (ms)", *(f"{server}: {LATENCIES[field]}" for field in fields for server in servers)], rows)
 
 
 def _job_table(results):
@@ -217,6 +227,7 @@ def _placeholders(results):
         "sync_ms": f"{cloud.SYNC_US / 1000:g}",
         "round_trip_ms": f"{cloud.ROUND_TRIP_US / 1000:g}",
         "cloud_table": _cloud_table(results),
+        "read_table": _read_table(results),
         "job_table": _job_table(results),
         "steady_table": _steady_table(results),
         "string_table": _throughput_table(results, "Strings on one machine", ["Kvrocks", "etcd"]),

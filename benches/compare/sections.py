@@ -12,7 +12,7 @@ from tests.harness import call, encode
 
 from . import driver
 from .backups import RestorableCatstore, RestorableKvrocks, RestorableRedis
-from .cloud import CloudCatstore, CloudEtcd, CloudRedis, Writes
+from .cloud import BalancedCatstore, CloudCatstore, CloudEtcd, CloudRedis, ReadsAmongWrites, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
 from .workloads import (
@@ -52,6 +52,16 @@ def cloud(runner):
     loads = {"1 client": Writes(data, 1), "2,000 a second": Writes(data, 100, 2000), "50 clients": Writes(data, 50)}
     for title, writes in loads.items():
         runner.compare(title, "zones", _same(writes, servers), duration=2)
+
+
+def cloud_reads(runner):
+    """Reads among writes in three zones, through the load balancer of the guide."""
+    runner.use_memory_as_disk()
+    servers = [runner.start(BalancedCatstore), runner.start(CloudRedis, mode="usual")]
+    data = Dataset(runner.settings.keys, 100)
+    for title, connections in [("a pool of 100 connections", 100), ("one connection", 1)]:
+        reads = ReadsAmongWrites(data, connections, 2000)
+        runner.compare(f"Reads among 10% writes, on {title}", None, _same(reads, servers), duration=2)
 
 
 def cloud_jobs(runner):
@@ -325,6 +335,6 @@ def groups(runner):
         runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
-COMPARISON = [cloud, cloud_jobs, steady, restore]
+COMPARISON = [cloud, cloud_reads, cloud_jobs, steady, restore]
 COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]
