@@ -67,12 +67,9 @@ suite million-keys anyone 'Kill leaders while half of a million keys migrate' '
     rust_test processes with_a_million_keys'
 suite many-groups anyone 'Measure a master with GROUP_COUNT=1000 simulated groups' '
     GROUP_COUNT="${GROUP_COUNT:-1000}" rust_test torture many_groups::'
-suite growth anyone 'Run job queues while a group is added and another is drained' '
+suite applications root 'Run real applications behind HAProxy for MINUTES=15, while servers fail and groups come and go' '
     use_binary
-    scripts/test-clients growth'
-suite load-balancer anyone 'Run JuiceFS and standalone clients behind HAProxy while leaders are killed' '
-    use_binary
-    scripts/test-clients load-balancer'
+    scripts/test-clients applications'
 suite cluster-port anyone 'Run cluster clients through elections, growth and a drain' '
     use_binary
     scripts/test-clients cluster-port'

@@ -69,7 +69,7 @@ def main():
         for server in first:
             wait_until("the server is healthy", lambda: call(server.cluster_port, "PING"))
         ports = [server.cluster_port for server in first]
-        writers = [stack.enter_context(Writer(name, "cluster", ports, cluster.directory)) for name in LIBRARIES]
+        writers = [stack.enter_context(Writer(name, ports, cluster.directory)) for name in LIBRARIES]
         check_stage(cluster, writers, "one group")
         check_slots(first[0], masters=1)
         fail_over(cluster, writers, first)

@@ -1,4 +1,4 @@
-"""Runs client libraries that write while the cluster changes, and then accounts for each of their writes.
+"""Runs cluster clients that write while the cluster changes, and then accounts for each of their writes.
 
 A *writer* is a process that increments the keys `LIBRARY:0`, `LIBRARY:1` and so on, one at a time, until its input
 ends. It prints one line for each key: `ok`, or the error. It never repeats a write, but its library may.
@@ -16,9 +16,8 @@ WRITES_PER_STAGE = 50
 
 
 class Writer:
-    def __init__(self, library, mode, ports, directory):
+    def __init__(self, library, ports, directory):
         self.library = library
-        self.mode = mode
         self.log = directory / f"{library}.out"
         # The numbers of the writes that were under way when a server was killed. A library may have resent those.
         self.interrupted = set()
@@ -28,7 +27,7 @@ class Writer:
         else:
             program = [INSTALLED / "failover/bin/python", SOURCES / "python/writer.py"]
         with self.log.open("w") as log:
-            command = [*program, library, mode, *map(str, ports)]
+            command = [*program, library, *map(str, ports)]
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log)
 
     def __enter__(self):
@@ -45,25 +44,20 @@ class Writer:
 
     def has_progressed_since(self, start):
         assert self.process.poll() is None, f"{self.library} has exited"
-        outcomes = self.outcomes()[start:]
-        if self.mode == "cluster":
-            # Only successes in a row show that the client reaches every group.
-            outcomes = outcomes[-WRITES_PER_STAGE:]
+        # Only successes in a row show that the client reaches every group.
+        outcomes = self.outcomes()[start:][-WRITES_PER_STAGE:]
         return outcomes.count("ok") >= WRITES_PER_STAGE
 
     def stop_and_verify(self, port):
         """Checks that each acknowledged write took effect once, and each failed write at most once."""
         self.process.stdin.close()
-        # streaQ takes up to two minutes to reclaim a task whose delivery was interrupted.
         assert self.process.wait(timeout=180) == 0, f"{self.library} has failed"
         outcomes = self.outcomes()
         keys = [f"{self.library}:{number}" for number in range(len(outcomes))]
         counts = [int(value or 0) for value in call(port, "MGET", *keys)]
         for number, (outcome, count) in enumerate(zip(outcomes, counts, strict=True)):
             assert count >= 1 or outcome != "ok", f"the write of {keys[number]} was lost"
-            # streaQ runs a task at least once.
-            may_repeat = number in self.interrupted or self.library == "streaq"
-            assert count <= 1 or may_repeat, f"{keys[number]} was incremented {count} times"
+            assert count <= 1 or number in self.interrupted, f"{keys[number]} was incremented {count} times"
         repeated = sum(count > 1 for count in counts)
         print(f"ok      {self.library}: {outcomes.count('ok')} acknowledged, none lost, {repeated} repeated")
 

@@ -1,6 +1,7 @@
 """Machines in network namespaces, connected by a bridge. The test itself runs on the bridge. Needs root."""
 
 import contextlib
+import ctypes
 import json
 import os
 import sys
@@ -24,6 +25,12 @@ def isolate():
     for name in ["hosts", "resolv.conf"]:
         run("mount", "--bind", f"/run/{name}", f"/etc/{name}")
     run("ip", "-batch", "-", input="link set lo up\nlink add switch up type bridge\naddress add 10.9.0.1/16 dev switch")
+
+
+def _set_namespace(file):
+    # Python has `os.setns` only since 3.12.
+    if ctypes.CDLL(None, use_errno=True).setns(file.fileno(), 0) != 0:
+        raise OSError(ctypes.get_errno(), "cannot enter a network namespace")
 
 
 class Machine:
@@ -53,10 +60,25 @@ class Machine:
 
     def start(self, *command, env=None):
         """Starts a command on this machine, and returns its `Popen`."""
-        env = {"PATH": os.environ["PATH"], "HOME": str(self.home), **(env or {})}
-        command = ["ip", "netns", "exec", self.namespace, *command]
-        self.processes.append(Process(command, self.log, cwd=self.home, env=env).child)
+        self.processes.append(Process(self.enter(*command), self.log, cwd=self.home, env=self.environment(env)).child)
         return self.processes[-1]
+
+    def enter(self, *command):
+        """Returns the command line that runs `command` on this machine."""
+        return ["ip", "netns", "exec", self.namespace, *command]
+
+    def environment(self, extra=None):
+        return {"PATH": os.environ["PATH"], "HOME": str(self.home), **(extra or {})}
+
+    @contextlib.contextmanager
+    def network(self):
+        """Makes the sockets that this thread creates belong to this machine."""
+        with open("/proc/thread-self/ns/net") as own, open(f"/run/netns/{self.namespace}") as other:
+            _set_namespace(other)
+            try:
+                yield
+            finally:
+                _set_namespace(own)
 
     def wait_ready(self):
         wait_until(f"{self.name} is ready", lambda: "ready server" in self.log.read_text())

@@ -60,9 +60,9 @@ class Redis:
         raise ReplyError(line.removeprefix(b"-").decode(errors="replace").strip())
 
 
-def call(port, *arguments):
+def call(port, *arguments, host="127.0.0.1"):
     """Runs one command on a new connection."""
-    with Redis(port) as connection:
+    with Redis(port, host) as connection:
         return connection(*arguments)
 
 

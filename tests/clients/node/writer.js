@@ -1,10 +1,9 @@
 // The Node.js clients of writers.py, which describes their output.
 //
-// Usage: node writer.js ioredis standalone|cluster PORT...
-//        node writer.js node-redis cluster PORT...
+// Usage: node writer.js ioredis|node-redis PORT...
 import { setTimeout as sleep } from "node:timers/promises";
 
-const [library, mode, ...ports] = process.argv.slice(2);
+const [library, ...ports] = process.argv.slice(2);
 const nodes = ports.map((port) => ({ host: "127.0.0.1", port: Number(port) }));
 // Both libraries emit an error for each lost connection, and then reconnect.
 const ignore = () => {};
@@ -15,8 +14,8 @@ async function connect() {
     const rootNodes = nodes.map((socket) => ({ socket }));
     return createCluster({ rootNodes }).on("error", ignore).connect();
   }
-  const { Cluster, Redis } = await import("ioredis");
-  return (mode === "cluster" ? new Cluster(nodes) : new Redis(nodes[0])).on("error", ignore);
+  const { Cluster } = await import("ioredis");
+  return new Cluster(nodes).on("error", ignore);
 }
 
 const client = await connect();

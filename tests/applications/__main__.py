@@ -1,0 +1,105 @@
+"""Runs real applications behind HAProxy with TLS, while a random operator breaks, grows and shrinks their cluster.
+
+    applications.py   the applications, and what their owners would check
+    programs/         their sources
+    deployment.py     the servers and the load balancers, set up as in docs/production.md
+    operations.py     the operator
+    balancer.py       checks that the load balancer prefers the leader
+    on_redis.py       shows that a library also loses a job on Redis when a connection breaks
+
+Usage (as root): python3 -m tests.applications
+
+Environment:
+    MINUTES  How long the operator works (default: 15)
+    SEED     Replays the operator's choices
+    STEPS    The names of steps to take instead of random ones, such as "grow power_off"
+"""
+
+import os
+import random
+import sys
+import time
+
+from tests.harness.network import Site, isolate
+
+from . import balancer, on_redis
+from .applications import APPLICATIONS, Application, finish_jobs
+from .deployment import Deployment
+from .operations import Operator
+
+# How long one failure may pause an application, in seconds, beyond the delays of its library.
+MAX_PAUSE = 15
+
+
+def start_applications(deployment):
+    """Puts two applications on each machine. Its load balancer prefers the leader of the first."""
+    applications = []
+    for number, spec in enumerate(APPLICATIONS):
+        urls = {variable: deployment.create_database(name) for variable, name in spec.databases.items()}
+        if number % 2 == 0:
+            machine = deployment.add_client_machine(prefers=spec.databases["REDIS_URL"])
+        applications.append(Application(spec, machine, {**urls, **deployment.trust}))
+    for application in applications:
+        application.wait_until_working()
+    return applications
+
+
+def print_table(applications, operator):
+    rows = [["APPLICATION", "REQUESTS", "JOBS", "LOST", "RAN TWICE", "WRONG", "ERRORS", "EXITS", "LONGEST PAUSE"]]
+    for application in applications:
+        start, end = application.longest_pause()
+        jobs = [len(application.details("accepted")), len(application.lost_jobs()), application.repeated_jobs()]
+        row = [application.spec.name, len(application.details("served")) or "-"]
+        row += jobs if application.spec.has_jobs else ["-"] * len(jobs)
+        row += [len(application.details(kind)) for kind in ["wrong", "error", "exit"]]
+        rows.append([*row, f"{end - start:4.1f} s, {operator.step_at(end - 0.5).description}"])
+    widths = [max(len(str(cell)) for cell in column) for column in zip(*rows)]
+    print()
+    for name, *numbers, pause in rows:
+        cells = [f"{cell:>{width}}" for cell, width in zip(numbers, widths[1:])]
+        print(f"{name:{widths[0]}}", *cells, pause, sep="  ")
+
+
+def find_problems(application, operator):
+    name = application.spec.name
+    for detail in application.details("wrong"):
+        yield f"{name}: {detail}"
+    for detail in application.details("exit"):
+        yield f"{name}: a process has exited: {detail[-300:]}"
+    start, end = application.longest_pause()
+    if end - start > MAX_PAUSE + application.spec.own_delay:
+        yield f"{name}: paused for {end - start:.1f} s from {operator.clock(start)}"
+    for job, accepted_at in application.lost_jobs().items():
+        if not operator.may_have_broken_connections(accepted_at):
+            yield f"{name}: {job}, which was accepted at {operator.clock(accepted_at)}, never ran"
+
+
+def main():
+    isolate()
+    sys.stdout.reconfigure(line_buffering=True)
+    seed = int(os.environ.get("SEED") or time.time())
+    print(f"seed {seed}")
+    with Site() as site:
+        deployment = Deployment(site)
+        balancer.check(deployment)
+        applications = start_applications(deployment)
+
+        operator = Operator(deployment, applications, random.Random(seed))
+        if steps := os.environ.get("STEPS"):
+            for step in steps.split():
+                operator.take(step)
+        else:
+            operator.work(60 * float(os.environ.get("MINUTES") or 15))
+        finish_jobs(applications)
+        deployment.check_logs()
+
+        print_table(applications, operator)
+        problems = [problem for application in applications for problem in find_problems(application, operator)]
+        losers = [application.spec for application in applications if application.lost_jobs()]
+        problems += on_redis.check(site, losers)
+        for application in applications if problems else []:
+            application.print_errors(operator.clock)
+        assert not problems, "\n".join([f"failed with SEED={seed}", *problems])
+
+
+main()
