@@ -89,7 +89,8 @@ pub struct OpenConnection {
     pub id: u64,
     /// The client's address.
     pub address: SocketAddr,
-    source: IpAddr,
+    /// The machine that the client is on. See [`source_of`].
+    pub source: IpAddr,
     admission: Arc<Admission>,
     admitted: AtomicBool,
     /// What the connection last authenticated with.

@@ -4,16 +4,20 @@
 //! of a handshake waits in one of two queues, and each queue gets no more time than the established connections need.
 //!
 //! New clients wait in the first queue. The second queue stays short: it has other nodes, health checks, and handshakes
-//! that only have to be finished. Anyone can claim to be a node here, and gains only an earlier turn.
+//! that only have to be finished. Anyone can claim to be a node here, so within a queue the client addresses take turns, and a
+//! flood delays only the machine that it comes from.
 
 use crate::limits::Turn;
 use crate::node::NodeTls;
 use crate::rpc::ALPN_PROTOCOL;
 use futures_util::FutureExt as _;
 use rustls::server::Acceptor;
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::future::poll_fn;
 use std::io;
-use std::rc::Rc;
+use std::net::IpAddr;
+use std::rc::{Rc, Weak};
 use std::task::Poll;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
@@ -26,24 +30,44 @@ thread_local! {
     static URGENT: Rc<Queue> = Queue::new();
 }
 
-/// Handshakes that run one at a time, in the order of their arrival.
-struct Queue(Mutex<Turn>);
+/// Handshakes that run one at a time.
+struct Queue {
+    turn: Mutex<Turn>,
+    /// A handshake holds the gate of its source while it waits for `turn`, so each source has one place in that line.
+    gates: RefCell<HashMap<IpAddr, Weak<Mutex<()>>>>,
+}
 
 impl Queue {
     fn new() -> Rc<Queue> {
-        Rc::new(Queue(Mutex::new(Turn::start_shared())))
+        Rc::new(Queue { turn: Mutex::new(Turn::start_shared()), gates: RefCell::default() })
     }
 
-    /// Waits until the caller may perform one step.
-    async fn wait(&self) -> MutexGuard<'_, Turn> {
-        let mut turn = self.0.lock().await;
+    /// Waits until a handshake from `source` may perform one step.
+    async fn wait(&self, source: IpAddr) -> MutexGuard<'_, Turn> {
+        let gate = self.gate_of(source);
+        let _place = gate.lock().await;
+        let mut turn = self.turn.lock().await;
         turn.yield_if_over().await;
         turn
     }
+
+    fn gate_of(&self, source: IpAddr) -> Rc<Mutex<()>> {
+        let mut gates = self.gates.borrow_mut();
+        if let Some(gate) = gates.get(&source).and_then(Weak::upgrade) {
+            return gate;
+        }
+        // Unused gates are removed instead of growing the table.
+        if gates.len() == gates.capacity() {
+            gates.retain(|_, gate| gate.strong_count() > 0);
+        }
+        let gate = Rc::default();
+        gates.insert(source, Rc::downgrade(&gate));
+        gate
+    }
 }
 
-/// Performs the server's side of a handshake.
-pub async fn accept(tls: &NodeTls, tcp: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+/// Performs the server's side of a handshake with a client from `source`.
+pub async fn accept(tls: &NodeTls, tcp: TcpStream, source: IpAddr) -> io::Result<TlsStream<TcpStream>> {
     let hello = LazyConfigAcceptor::new(Acceptor::default(), tcp).await?;
     let is_node = hello.client_hello().alpn().into_iter().flatten().any(|name| name == ALPN_PROTOCOL);
     let urgent = URGENT.with(Rc::clone);
@@ -51,7 +75,7 @@ pub async fn accept(tls: &NodeTls, tcp: TcpStream) -> io::Result<TlsStream<TcpSt
 
     // A long queue is full of clients that have given up. Signing their handshakes would delay their next attempts until
     // those time out too.
-    let mut turn = first_queue.wait().await;
+    let mut turn = first_queue.wait(source).await;
     if is_closed_by_client(&hello.io) {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
@@ -64,7 +88,7 @@ pub async fn accept(tls: &NodeTls, tcp: TcpStream) -> io::Result<TlsStream<TcpSt
         }
         drop(turn);
         next_wakeup().await;
-        turn = urgent.wait().await;
+        turn = urgent.wait(source).await;
     }
 }
 

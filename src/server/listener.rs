@@ -451,7 +451,7 @@ async fn negotiate(
     let reason = match (&node.options().tls, first[0] == TLS_HANDSHAKE) {
         (None, false) => return Ok((Box::pin(tcp), protocol)),
         (Some(tls), true) => {
-            let mut stream = timeout(HEAD_TIMEOUT, handshake::accept(tls, tcp)).await??;
+            let mut stream = timeout(HEAD_TIMEOUT, handshake::accept(tls, tcp, connection.source)).await??;
             let protocol = detect(stream.fill_buf().await?);
             return Ok((Box::pin(stream), protocol));
         }
