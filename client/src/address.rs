@@ -5,6 +5,8 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 /// The port of an address that names none.
 pub const DEFAULT_PORT: u16 = 3000;
+/// Generated tokens are at least this long, and the parts of a host name rarely are.
+const MIN_HIDDEN_LEN: usize = 32;
 
 /// Normalizes a node address to `host:port`, the form used in the cluster topology.
 ///
@@ -45,7 +47,7 @@ pub fn parse_address(text: &str) -> Result<String> {
     }
 }
 
-/// Replaces the user and the password of each URL in `text`, so that it can be shown.
+/// Replaces what may be a token in the addresses in `text`, so that it can be shown.
 ///
 /// # Examples
 ///
@@ -61,21 +63,21 @@ pub fn hide_credentials(text: &str) -> String {
 
 fn hide_credentials_in_word(word: &str) -> String {
     let (scheme, rest) = word.split_at(word.find("://").map_or(0, |position| position + "://".len()));
-    if let Some((credentials, host)) = rest.rsplit_once('@')
-        && (!scheme.is_empty() || credentials.contains(':'))
-    {
-        return format!("{scheme}default:TOKEN@{host}");
-    }
-    // A URL that was cut short has its password in the place of the port.
-    if let Some((user, password)) = rest.split_once(':')
-        && scheme.contains("redis")
-        && !user.starts_with('[')
-        && password.bytes().take_while(u8::is_ascii_alphanumeric).count() > "65535".len()
-    {
-        let space = &password[password.trim_end().len()..];
-        return format!("{scheme}{user}:TOKEN{space}");
-    }
-    word.to_owned()
+    let (user, rest) = match rest.rsplit_once('@') {
+        Some((_, host)) => ("default:TOKEN@", host),
+        None => ("", rest),
+    };
+
+    // A token may also be in the place of the host or the port, or in an option. Nothing after it is shown.
+    let is_part_of_token = |character: char| character.is_ascii_alphanumeric() || character == '_';
+    let long_run =
+        rest.split(|character| !is_part_of_token(character)).find(|run| run.len() >= MIN_HIDDEN_LEN);
+    let password = rest.find("password=").map(|position| position + "password=".len());
+    let Some(start) = long_run.and_then(|run| rest.find(run)).into_iter().chain(password).min() else {
+        return format!("{scheme}{user}{rest}");
+    };
+    let space = &rest[rest.trim_end().len()..];
+    format!("{scheme}{user}{}TOKEN{space}", &rest[..start])
 }
 
 #[cfg(test)]

@@ -37,6 +37,7 @@ impl Client {
             agent: self.agent.clone(),
             token: self.token.clone(),
             seeds: self.seeds.clone(),
+            uses_only_seeds: self.uses_only_seeds,
             timeout: self.timeout,
             on_retry: self.on_retry.clone(),
             routes: self.routes.clone(),

@@ -170,6 +170,8 @@ pub struct Client {
     agent: Agent,
     token: Option<String>,
     seeds: Vec<String>,
+    /// See [`ClientBuilder::without_routing`].
+    uses_only_seeds: bool,
     timeout: Duration,
     on_retry: Option<RetryCallback>,
     routes: Arc<Mutex<RoutingTable>>,
@@ -203,6 +205,13 @@ impl ClientBuilder {
     /// The file is reloaded for each new connection, so it can be replaced while the client is in use.
     pub fn ca_file(mut self, file: Option<PathBuf>) -> ClientBuilder {
         self.ca_file = file;
+        self
+    }
+
+    /// Sends requests only to the given addresses, which forward them. Use this behind a load balancer, if the nodes
+    /// themselves may be unreachable.
+    pub fn without_routing(mut self) -> ClientBuilder {
+        self.client.uses_only_seeds = true;
         self
     }
 
@@ -324,6 +333,7 @@ impl Client {
             agent: http::build_agent(None),
             token: None,
             seeds: Vec::new(),
+            uses_only_seeds: false,
             timeout: Duration::from_secs(30),
             on_retry: None,
             routes: Arc::default(),

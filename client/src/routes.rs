@@ -191,6 +191,7 @@ impl Client {
             agent: self.agent.clone(),
             token: self.token.clone(),
             seeds: Vec::new(),
+            uses_only_seeds: false,
             timeout: self.timeout,
             on_retry: None,
             routes: Default::default(),
@@ -293,6 +294,9 @@ impl Client {
     }
 
     pub(crate) fn candidates(&self, target: Target<'_>) -> Candidates {
+        if self.uses_only_seeds {
+            return Candidates { addresses: self.seeds.clone(), member_count: 0 };
+        }
         self.routes().candidates(target, &self.seeds)
     }
 
@@ -301,8 +305,9 @@ impl Client {
         self.routes().view.clone()
     }
 
-    /// Returns the address of the node that supplied the cached topology.
-    pub(crate) fn contact_address(&self) -> String {
+    /// Returns the address of the node that supplied the cached topology. Right after connecting, that is the first of the
+    /// given addresses that has responded.
+    pub fn contact_address(&self) -> String {
         self.routes().contact.clone()
     }
 

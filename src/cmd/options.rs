@@ -184,13 +184,9 @@ impl ClientArgs {
         options
     }
 
-    /// Returns the first address in `--master`, as `host:port`.
-    pub fn given_address(&self) -> Result<Option<String>> {
-        let named = without_blanks(&self.master);
-        if let Some(url) = RedisUrl::find(&named)? {
-            return Ok(Some(url.address));
-        }
-        named.first().map(|text| parse_address(text.trim().trim_start_matches("https://"))).transpose()
+    /// Returns whether `--master` names the cluster.
+    pub fn has_address(&self) -> bool {
+        !without_blanks(&self.master).is_empty()
     }
 
     /// Connects to the configured cluster.
@@ -246,7 +242,7 @@ fn connect_with(
     let connect = |addresses: &[String], auth: &AuthArgs| configure(builder(addresses, auth)?).connect();
     let named = without_blanks(addresses);
     if let Some(url) = RedisUrl::find(&named)? {
-        return configure(builder_for_url(url, auth)?).connect();
+        return configure(builder_for_url(url, auth)?).without_routing().connect();
     }
     match InstalledCluster::load() {
         Ok(Some(installed)) => installed.connect(&named, auth, connect),

@@ -39,7 +39,10 @@ impl RedisUrl {
         let (has_tls, rest) = split_scheme(text).ok_or_else(invalid)?;
         let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         // Options such as Celery's `ssl_cert_reqs` are meant for other clients.
-        let rest = rest.split('?').next().unwrap_or_default();
+        let (rest, options) = rest.split_once('?').unwrap_or((rest, ""));
+        if options.contains("password=") || database_of_token(rest).is_some() {
+            return Err(invalid());
+        }
         let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
         let address = parse_address(address).map_err(|_| invalid())?;
 
@@ -83,11 +86,10 @@ mod tests {
 
     #[test]
     fn errors_do_not_contain_the_token() {
-        for text in
-            ["redis://a:secret@", "redis://a:secret@cats/5", "redis://a:secret", "redis://a:secret%@cats"]
-        {
-            let error = RedisUrl::parse(text).err().unwrap();
-            assert!(!error.to_string().contains("secret"), "{error}");
+        let token = format!("catdb16_{}", "5ec2e7".repeat(10));
+        for form in ["a:T@", "a:T@cats/5", "a:T", "a:T%@cats", "T", "cats/16?password=T"] {
+            let error = RedisUrl::parse(&format!("redis://{}", form.replace('T', &token))).err().unwrap();
+            assert!(!error.to_string().contains("5ec2e7"), "{error}");
         }
     }
 }

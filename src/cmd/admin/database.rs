@@ -194,15 +194,16 @@ impl CommonArgs {
         if self.json { output::write_json(document) } else { output::write(lines.as_bytes()) }
     }
 
-    fn print_token(&self, client: &Client, mut issued: IssuedToken) -> Result<()> {
+    /// `contact` is the address through which the command has found the cluster.
+    fn print_token(&self, client: &Client, contact: String, mut issued: IssuedToken) -> Result<()> {
         if !issued.is_address_shared {
             // The request went to a master, whichever address the operator gave.
-            let mut url = RedisUrl::parse(&issued.url)?;
-            if let Some(address) = self.client.given_address()? {
-                issued.url = issued.url.replace(&format!("@{}", url.address), &format!("@{address}"));
-                url.address = address;
+            let mut address = RedisUrl::parse(&issued.url)?.address;
+            if self.client.has_address() {
+                issued.url = issued.url.replace(&format!("@{address}"), &format!("@{contact}"));
+                address = contact;
             }
-            warn_of_single_address(&client.cached_view(), &url.address);
+            warn_of_single_address(&client.cached_view(), &address);
         }
         if !issued.has_token_file {
             output::eprint_line(
@@ -250,6 +251,7 @@ fn warn_of_unconfirmed(addresses: &[String], consequence: &str) {
 
 impl CreateArgs {
     fn run(self, client: &Client) -> Result<()> {
+        let contact = client.contact_address();
         let issued = client.create_database(&NewDatabase {
             name: self.name,
             max_size: self.max_size.and_then(|limit| limit.0),
@@ -258,7 +260,7 @@ impl CreateArgs {
             secret: None,
         })?;
         let number = issued.number;
-        self.common.print_token(client, issued)?;
+        self.common.print_token(client, contact, issued)?;
         if self.group.is_some() && !self.no_wait {
             wait_until_settled(client, number)?;
         }
@@ -386,11 +388,12 @@ pub fn wait_until_settled(client: &Client, number: u8) -> Result<DatabaseProgres
 
 impl TokenArgs {
     fn run(self, client: &Client) -> Result<()> {
+        let contact = client.contact_address();
         let number = client.describe_database(&self.database)?.database.number;
         if let Some(name) = self.name {
             let issued =
                 client.create_token(number, &NewToken { name, read_only: self.read_only, secret: None })?;
-            return self.common.print_token(client, issued);
+            return self.common.print_token(client, contact, issued);
         }
         if let Some(name) = self.revoke {
             let unconfirmed = client.revoke_token(number, &name)?;

@@ -213,6 +213,7 @@ impl NodeOptions {
         let mut names = self.allow_hosts.clone();
         names.extend(self.advertise.clone());
         names.extend(self.shared_address.clone());
+        names.extend(self.tls.iter().flat_map(|tls| tls.names()));
         names.push(self.host.clone());
         names
     }

@@ -53,7 +53,8 @@ impl NodeTls {
         }
     }
 
-    fn names(&self) -> Vec<String> {
+    /// Returns the names that the certificate is valid for.
+    pub(super) fn names(&self) -> Vec<String> {
         certificate_names::from_der(&self.certificate.get().0[0])
     }
 

@@ -321,6 +321,8 @@ fn printed_url_works_as_the_master_option_and_its_token_is_never_echoed() {
         format!("get cart --master {url},3000"),
         format!("get cart --master {}", url.replace("redis:", "rediss:")),
         format!("get cart --master {}", url.replace("redis:", "http:")),
+        format!("get cart --master {token}@cats:3000"),
+        format!("get cart --master cats:3000,password={token}"),
         format!("get cart --url={url}"),
         format!("worker 0 --data w --master {url}"),
         "get --help".to_owned(),
