@@ -4,7 +4,8 @@ use super::Node;
 use super::config::tokens::is_database_token;
 use super::shared::database_tokens::TokenInUse;
 use crate::access::Caller;
-use crate::error::{ErrorCode, Result};
+use crate::api::NodeState;
+use crate::error::{Error, ErrorCode, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -34,17 +35,26 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Starting`] if the node cannot tell yet. Clients do not retry after a wrong password.
+    /// [`ErrorCode::Starting`] or [`ErrorCode::NotReady`] if the node cannot tell. Clients do not retry after a wrong password.
     pub fn log_in(&self, token: &[u8]) -> Result<Option<(Caller, Login)>> {
         let login = |name, _in_use| Login { token: token.to_vec(), name: Some(name), _in_use };
         if is_database_token(token) {
             if self.view().cluster.is_empty() {
                 return Err(self.public_starting_error(ErrorCode::Starting));
             }
+            // A node that is cut off by its disk may also have stopped following the tokens.
+            if self.is_cut_off() && self.store_state() != NodeState::Open {
+                return Err(Error::new(ErrorCode::NotReady, "this node cannot serve requests")
+                    .hint("use another node"));
+            }
             let found = self.shared.database_tokens.log_in(token);
             if found.is_none() {
                 // The restore may bring the token back.
                 self.check_restored()?;
+                // The token may be newer than the topology on the disk.
+                if self.as_worker().is_some_and(|worker| !worker.has_heard_from_masters()) {
+                    return Err(self.public_starting_error(ErrorCode::Starting));
+                }
             }
             return Ok(found.map(|(caller, name, in_use)| (caller, login(name, Some(in_use)))));
         }

@@ -326,6 +326,11 @@ impl Node {
         monitoring::health::is_at_fault(self)
     }
 
+    /// Returns whether another node could serve clients while this one cannot.
+    pub fn has_alternatives(&self) -> bool {
+        monitoring::health::has_alternatives(self)
+    }
+
     /// Returns the state of the store.
     pub fn store_state(&self) -> NodeState {
         self.store().state()

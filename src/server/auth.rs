@@ -16,7 +16,7 @@ use std::fmt::Display;
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Unauthorized`] or [`ErrorCode::Starting`].
+/// [`ErrorCode::Unauthorized`], or those of [`Node::log_in`].
 pub fn login(
     node: &Node,
     connection: &OpenConnection,

@@ -127,7 +127,7 @@ pub fn is_at_fault(node: &Node) -> bool {
 }
 
 /// Returns whether another node could serve clients while this one cannot.
-fn has_alternatives(node: &Node) -> bool {
+pub fn has_alternatives(node: &Node) -> bool {
     let view = node.view();
     if view.cluster.is_empty() {
         return node.options().peers.iter().any(|peer| peer != node.address());

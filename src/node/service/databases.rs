@@ -143,6 +143,8 @@ pub(super) async fn send_to_leader(
     while let Some(reply) = replies.next().await {
         match reply {
             Err(error) if error.code().is_misdirected() || error.code() == ErrorCode::Unreachable => {}
+            // The other masters are about to replace a leader whose disk has failed, so the client should try again.
+            Err(error) if error.code() == ErrorCode::StorageFailure => {}
             Err(error) if error.is_transient() => {
                 if failure.code() != ErrorCode::UnknownOutcome {
                     failure = error;

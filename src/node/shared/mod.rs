@@ -130,10 +130,15 @@ impl Shared {
     /// Adopts the tokens and the routes of `topology`, if that is newer. Returns whether it was.
     pub fn adopt(&self, topology: &Topology) -> bool {
         // The tokens come first, because the version of the routes confirms them.
+        self.adopt_tokens(topology);
+        self.routes.update(topology)
+    }
+
+    /// Adopts only the tokens of `topology`, if that is newer.
+    pub fn adopt_tokens(&self, topology: &Topology) {
         if self.database_tokens.update(topology) {
             self.notify(Event::TokenRevoked);
         }
-        self.routes.update(topology)
     }
 
     /// Returns the cached routes.

@@ -293,7 +293,7 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
         ask_a_peer_for_the_topology(worker);
         return outcome;
     };
-    worker.has_current_topology.store(true, Ordering::Release);
+    worker.confirm_topology();
     match reply.rejection {
         Some(_) if reply.is_drained && reply.is_displaced => {
             log::info!(
@@ -371,7 +371,9 @@ fn apply_delta(worker: &Worker, delta: &TopologyDelta) -> bool {
 
 /// Adopts and caches `topology` if it is newer. Blocks while it is written to disk.
 fn update_topology(worker: &Worker, topology: &Topology) {
-    // The disk comes first. A node confirms the version of its routes, and a revoked token must stay so after a restart.
+    // The tokens take effect even if the disk hangs.
+    worker.shared.adopt_tokens(topology);
+    // The disk comes before the routes. A node confirms their version, and a revoked token must stay so after a restart.
     if topology.version() > worker.shared.routes.version()
         && let Some(info) = worker.store.info()
     {

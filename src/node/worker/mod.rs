@@ -17,6 +17,7 @@ use super::shared::{SOFTWARE_VERSION, Shared};
 use super::storage::bootstrap::promote_worker;
 use super::storage::{Lifecycle, Store, has_current_state};
 use crate::api::{ArchiveStatus, ClusterView, MigrationPhase, NodeKind, Quarantine, WorkerReport};
+use crate::clock::Instant;
 use crate::cluster::leaders::better_leaders;
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
@@ -30,11 +31,14 @@ use heartbeat::Heartbeat;
 use migration::MigrationState;
 use parking_lot::{Condvar, Mutex};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use verify::VerificationRun;
 
+/// A worker without a replica stops forwarding this long after its last news from the masters, because its heartbeats may
+/// hang on the same disk. This covers an election among the masters.
+const MAX_TOPOLOGY_AGE: Duration = Duration::from_secs(10);
 const SET_ASIDE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The permanent identity that the masters assigned to this worker.
@@ -80,8 +84,8 @@ pub struct Worker {
     /// The group incarnation recorded in the data directory. It remains available while the store is closed, and is
     /// 0 before startup.
     incarnation: AtomicU64,
-    /// Whether this process has had the topology from the leader of the masters. The one on the disk may be old.
-    has_current_topology: AtomicBool,
+    /// When this process last had the topology from the leader of the masters. The one on the disk may be old.
+    topology_confirmed_at: Mutex<Option<Instant>>,
     /// See [`WorkerReport::set_aside`].
     set_aside: Mutex<Option<String>>,
 }
@@ -112,7 +116,7 @@ impl Worker {
             database_names,
             assignment: OnceLock::new(),
             incarnation: AtomicU64::new(0),
-            has_current_topology: AtomicBool::new(false),
+            topology_confirmed_at: Mutex::default(),
             set_aside: Mutex::default(),
         }))
     }
@@ -150,7 +154,19 @@ impl Worker {
         let view = self.shared.view();
         let Some(group) = view.group(assignment.group) else { return false };
         let has_others = group.member(assignment.index).is_some() && group.members.len() > 1;
-        has_others && !view.forming && self.has_current_topology.load(Ordering::Acquire)
+        let knows_tokens =
+            self.topology_confirmed_at.lock().is_some_and(|at| at.elapsed() < MAX_TOPOLOGY_AGE);
+        has_others && !view.forming && knows_tokens
+    }
+
+    /// Returns whether the masters have confirmed the topology since this process started.
+    pub fn has_heard_from_masters(&self) -> bool {
+        self.topology_confirmed_at.lock().is_some()
+    }
+
+    /// Records that the adopted topology is as new as that of the leader of the masters.
+    fn confirm_topology(&self) {
+        *self.topology_confirmed_at.lock() = Some(Instant::now());
     }
 
     /// Passes the addresses and the desired membership of this worker's group to the transport and the

@@ -78,7 +78,7 @@ pub fn serve(
         if shared.adopt(&reply.topology) {
             save_topology(&path, &reply.topology);
         }
-        worker.has_current_topology.store(true, Ordering::Release);
+        worker.confirm_topology();
     }
     let Assignment { cluster, index, group } = publish_assignment(worker, &dir)?;
     request.index = Some(index);

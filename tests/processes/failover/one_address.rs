@@ -2,7 +2,7 @@
 
 use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::slow_faults::break_disk;
+use catstore_harness::slow_faults::{break_disk, set_sync_delay};
 use catstore_harness::{Fleet, Links, Node, wait_until};
 
 /// Creates a database, and returns its token.
@@ -108,6 +108,54 @@ fn server_that_is_cut_off_hangs_up_and_never_replies_with_an_error() {
         fleet.heal();
         wait_until("it serves again", || Redis::connect(node.port).unwrap().query("INCR count").ok());
         fleet.wait_stable();
+    }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn server_that_cannot_reach_the_group_of_a_database_hangs_up_on_its_clients() {
+    let mut fleet = Fleet::start(1, &[]);
+    let mut other = fleet.env.join_new_group(&fleet.members[0], &[]);
+    let group = other.index().to_string();
+    let token = create_database(&fleet, "shop");
+    fleet.run(&["database", "set", "shop", "--group", &group]).assert_exit(0);
+    let mut application = log_in(&fleet.members[0], &token);
+    let mut admin = Redis::connect(fleet.members[0].port).unwrap();
+    other.kill();
+    assert!(application.query("GET cart").is_err());
+
+    // A client that may use other groups keeps its connection.
+    admin.pipeline(&["SELECT 16", "GET cart"])[1].assert_error("LOADING");
+    fleet.assert_running();
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn server_whose_disk_hangs_does_not_keep_a_revoked_token() {
+    let fleet = Fleet::start_slowable(Links::Direct, Vec::new());
+    let tokens = ["shop", "blog"].map(|name| create_database(&fleet, name));
+    let leader = fleet.leader();
+    let follower = &fleet.members[fleet.followers(leader)[0]];
+    break_disk(follower);
+    wait_until("the replica has stopped", || {
+        follower.put("key", "value");
+        follower.log().contains("the store stopped").then_some(())
+    });
+
+    // The first revocation blocks the heartbeats, so the server never hears of the second.
+    set_sync_delay(follower, 1_000_000);
+    let healthy = &fleet.members[leader];
+    for name in ["shop", "blog"] {
+        fleet.env.run_at(healthy, &["database", "token", name, "--revoke", "default"]).assert_exit(0);
+    }
+    for token in tokens {
+        wait_until("the token is refused", || {
+            let bearer = format!("Bearer {token}");
+            let status =
+                follower.request("PUT", "/kv/cart", &[("Authorization", &bearer)], Some(b"x")).status;
+            let reply = Redis::connect(follower.port).unwrap().query(&format!("AUTH {token}"));
+            (status >= 400 && reply.ok() != Some(Value::ok())).then_some(())
+        });
     }
 }
 

@@ -643,7 +643,7 @@ impl Client {
         let reply = reply.unwrap_or_else(Reply::Error);
         let error = error_of(&reply, call.spec.is_exec());
         self.journal.record_single(&self.session, (call, arguments), (started.elapsed(), &cost), error);
-        if error.is_some_and(|error| calls_for_hanging_up(error, &self.session.node)) {
+        if error.is_some_and(|error| calls_for_hanging_up(error, &self.session)) {
             return Err(self.transport.hang_up());
         }
         self.publish_settings();

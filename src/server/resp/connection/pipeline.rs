@@ -205,7 +205,7 @@ impl Client {
                 };
                 let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
                 if let Some(error) = error_of(&reply, is_exec) {
-                    if calls_for_hanging_up(error, &session.node) {
+                    if calls_for_hanging_up(error, session) {
                         journal.record_failure(session, elapsed, error);
                         return Err(transport.hang_up());
                     }
