@@ -84,7 +84,8 @@ class BalancedCatstore(CloudCatstore):
         self.port = free_port()
         config = (ROOT / "packaging/haproxy.cfg").read_text().replace("leads=jobs", "leads=0")
         config = re.sub(r"(?m)^ +(user|group|default-server check-ssl) .*\n", "", config)
-        for name, port in zip(["127.0.0.1", "alpha", "beta", "gamma"], [self.port, *self.ports]):
+        config = config.replace(":6380", f":{self.port}")
+        for name, port in zip(["alpha", "beta", "gamma"], self.ports):
             config = config.replace(f"{name}:3000", f"127.0.0.1:{port}")
         path = self.directory / "haproxy.cfg"
         path.write_text(config)

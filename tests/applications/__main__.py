@@ -17,6 +17,7 @@ Environment:
 
 import os
 import random
+import re
 import sys
 import time
 
@@ -29,6 +30,7 @@ from .operations import Operator
 
 # How long one failure may pause an application, in seconds, beyond the delays of its library.
 MAX_PAUSE = 15
+ERROR_REPLY = re.compile("LOADING|outcome unknown|TRYAGAIN|WRONGPASS|NOAUTH|NOPERM|CROSSSLOT|ResponseError")
 
 
 def start_applications(deployment):
@@ -64,8 +66,10 @@ def find_problems(application, operator):
     name = application.spec.name
     for detail in application.details("wrong"):
         yield f"{name}: {detail}"
-    for detail in application.details("exit"):
-        yield f"{name}: a process has exited: {detail[-300:]}"
+    # As on Redis, a worker may exit when its connection breaks. It must not be driven to that by an error reply.
+    for event in application.events("exit"):
+        if ERROR_REPLY.search(event.detail) or not operator.step_at(event.time).breaks_connections:
+            yield f"{name}: a process has exited at {operator.clock(event.time)}: {event.detail[-300:]}"
     start, end = application.longest_pause()
     if end - start > MAX_PAUSE + application.spec.own_delay:
         yield f"{name}: paused for {end - start:.1f} s from {operator.clock(start)}"

@@ -7,6 +7,8 @@ from urllib.parse import urlsplit
 
 from tests.harness import Redis, wait_until
 
+from .deployment import BALANCER_PORT
+
 
 def check(deployment):
     token = urlsplit(deployment.create_database("probe")).password
@@ -15,7 +17,7 @@ def check(deployment):
 
     def connect():
         with machine.network():
-            connection = Redis(3000, tls=tls, server_name="cats")
+            connection = Redis(BALANCER_PORT, tls=tls, server_name="cats")
         connection("AUTH", token)
         return connection
 
@@ -43,7 +45,7 @@ def check(deployment):
     deployment.wait_until_healthy()
     second = wait_until_leader_is_preferred()
     # This is longer than the load balancer needs to give up on a server.
-    time.sleep(5)
+    time.sleep(10)
     assert second is not first and old("INCR", "key") == 2
     print("ok: a change of leader closes no connection")
 

@@ -8,6 +8,7 @@ import socket
 from tests.harness import BINARY, ROOT, run, wait_until
 
 HAPROXY = shutil.which("haproxy") or "/usr/sbin/haproxy"
+BALANCER_PORT = 6380
 GROUP_SIZE = 3
 NAMES = "alpha beta gamma delta epsilon zeta eta theta iota".split()
 
@@ -31,7 +32,7 @@ class Balancer:
         self.machine, self.database, self.process = machine, database, None
 
     def configure(self, servers):
-        """Starts it, or reloads it. A reload leaves the open connections to the old process."""
+        """Starts it, or reloads it. A reload closes the open connections after a few seconds."""
         lines = []
         for line in (ROOT / "packaging/haproxy.cfg").read_text().replace("=jobs", f"={self.database}").splitlines():
             if "alpha" in line:
@@ -46,7 +47,7 @@ class Balancer:
 
     def connect(self):
         with self.machine.network():
-            return socket.create_connection(("127.0.0.1", 3000), 30)
+            return socket.create_connection(("127.0.0.1", BALANCER_PORT), 30)
 
 
 class Deployment:
@@ -103,6 +104,7 @@ class Deployment:
         used = [server.name for server in self.servers]
         names = [name for name in NAMES if name not in used][:GROUP_SIZE]
         options = ["--peers", ",".join(used or names), "--group", group, "--cache", "64MiB", *self.credentials]
+        options += ["--shared-address", f"cats:{BALANCER_PORT}"]
         for name in names:
             tls = ["--tls-cert", self.directory / f"{name}.pem", "--tls-key", self.directory / f"{name}.key"]
             self.servers.append(Server(self.machines[name], group, [*options, *tls]))
@@ -126,8 +128,11 @@ class Deployment:
         shutil.rmtree(server.data)
 
     def update_balancers(self):
+        old = [balancer.process for balancer in self.balancers]
         for balancer in self.balancers:
             balancer.configure(self.servers)
+        for process in old:
+            process.wait(60)
 
     def check_logs(self):
         for machine in self.machines.values():

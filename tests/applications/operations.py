@@ -97,7 +97,7 @@ class Operator:
 
     def grow(self):
         if self.deployment.has_spare_machines():
-            self.begin("add a group", breaks_connections=False)
+            self.begin("add a group")
             self.deployment.add_group()
 
     def move(self):
