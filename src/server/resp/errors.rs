@@ -1,6 +1,5 @@
 //! Redis error replies. Clients use the first word of an error to decide whether to retry.
 
-use super::session::Session;
 use crate::api::Cause;
 use crate::error::{Error, ErrorCode, RetryAdvice};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
@@ -45,17 +44,6 @@ pub(super) fn error_of(reply: &Reply, is_exec: bool) -> Option<&CommandError> {
 #[inline(never)]
 fn error_among(replies: &[Reply]) -> Option<&CommandError> {
     replies.iter().filter_map(|reply| error_of(reply, false)).min_by_key(|error| cause_of(error).is_none())
-}
-
-/// Returns whether the connection is closed instead of getting `error`, so that the client turns to another node.
-pub(super) fn calls_for_hanging_up(error: &CommandError, session: &Session) -> bool {
-    if cause_of(error) != Some(Cause::Unavailable) {
-        return false;
-    }
-    // This node cannot tell a group that is down from one that only this node cannot reach. A client that has only one
-    // database needs no other group, and so loses nothing if it leaves.
-    let has_one_database = session.caller.as_ref().is_some_and(|caller| caller.own_database().is_some());
-    session.node.is_at_fault() || has_one_database && session.node.has_alternatives()
 }
 
 /// Maps an error reply to an HTTP status code, for the metrics.

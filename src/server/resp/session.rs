@@ -7,8 +7,8 @@ use crate::access::{Caller, Role, Tenant};
 use crate::clock;
 use crate::clock::wall_clock_ms;
 use crate::encoding::codec::Blob;
-use crate::kv::CommandError;
 use crate::kv::types::args::Args;
+use crate::kv::{CommandError, CommandErrorKind};
 use crate::node::Node;
 use crate::router::{Options, Scope};
 use crate::server::admission::OpenConnection;
@@ -129,6 +129,17 @@ impl Session {
             closing: false,
             interrupted: Vec::new(),
         }
+    }
+
+    /// Returns whether the connection is closed instead of getting `error`, so that the client turns to another node.
+    pub(super) fn hangs_up_instead_of(&self, error: &CommandError) -> bool {
+        if !matches!(error.kind(), CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome) {
+            return false;
+        }
+        // This node cannot tell a group that is down from one that only this node cannot reach. A client that has only one
+        // database needs no other group, and so loses nothing if it leaves.
+        let has_one_database = self.caller.as_ref().is_some_and(|caller| caller.own_database().is_some());
+        self.node.is_at_fault() || has_one_database && self.node.has_alternatives()
     }
 
     /// Fails if the token's permissions have changed since `caller` was set. The connection is then closed,

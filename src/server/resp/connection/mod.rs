@@ -15,7 +15,7 @@ use self::tracking::{ActiveTracking, next_invalidation};
 use super::Port;
 use super::clients::{ListedClient, id_of_connection};
 use super::commands::{self, Behavior, Control, Handler, Spec};
-use super::errors::{NO_AUTH, calls_for_hanging_up, error_of, from_error};
+use super::errors::{NO_AUTH, error_of, from_error};
 use super::journal::{self, Call, Journal};
 use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
@@ -643,7 +643,7 @@ impl Client {
         let reply = reply.unwrap_or_else(Reply::Error);
         let error = error_of(&reply, call.spec.is_exec());
         self.journal.record_single(&self.session, (call, arguments), (started.elapsed(), &cost), error);
-        if error.is_some_and(|error| calls_for_hanging_up(error, &self.session)) {
+        if error.is_some_and(|error| self.session.hangs_up_instead_of(error)) {
             return Err(self.transport.hang_up());
         }
         self.publish_settings();

@@ -8,7 +8,7 @@ use crate::activity::Execution;
 use crate::error::Result;
 use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, Transaction};
 use crate::router::{Router, metered};
-use crate::server::resp::errors::{calls_for_hanging_up, error_of, from_error};
+use crate::server::resp::errors::{error_of, from_error};
 use crate::server::resp::transaction::ExecReplies;
 use crate::telemetry::latency::micros;
 use std::collections::VecDeque;
@@ -205,7 +205,7 @@ impl Client {
                 };
                 let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
                 if let Some(error) = error_of(&reply, is_exec) {
-                    if calls_for_hanging_up(error, session) {
+                    if session.hangs_up_instead_of(error) {
                         journal.record_failure(session, elapsed, error);
                         return Err(transport.hang_up());
                     }
