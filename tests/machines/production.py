@@ -268,7 +268,6 @@ class Year:
         print(f"note: by design, this can lose the last writes, so no job was added for {quiet:.1f} s before it")
         print(f"note: {waiting} delayed jobs were waiting")
         self.replace_disks(hosts)
-        self.application.wait_for("error")
 
     def install(self):
         self.servers += map(self.add_host, ["alpha", "beta", "gamma"])
@@ -380,6 +379,7 @@ class Year:
 
     def a_lost_majority(self):
         self.disaster([self.beta, self.gamma])
+        wait_until("the status has advice", lambda: "catstore promote" in self.alpha.run("catstore status 2>&1 || true"))
         self.reader.type(self.alpha, "sudo catstore status")
         yield
 
