@@ -8,6 +8,7 @@ use crate::api::NodeState;
 use crate::error::{Error, ErrorCode, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// What a connection has authenticated with. The default stands for no token.
 #[derive(Default)]
@@ -51,8 +52,9 @@ impl Node {
             if found.is_none() {
                 // The restore may bring the token back.
                 self.check_restored()?;
-                // The token may be newer than the topology on the disk.
-                if self.as_worker().is_some_and(|worker| !worker.has_heard_from_masters()) {
+                // The token may be newer than the topology on the disk, and the start includes an attempt to get a newer one.
+                let is_starting = !self.has_started.load(Ordering::Relaxed);
+                if is_starting && self.as_worker().is_some_and(|worker| !worker.has_heard_from_masters()) {
                     return Err(self.public_starting_error(ErrorCode::Starting));
                 }
             }
