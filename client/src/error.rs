@@ -308,6 +308,8 @@ pub enum ErrorOutcome {
     NothingWritten,
     /// A flush has left all keys in place.
     NothingRemoved,
+    /// Some steps of the request took effect. The code is [`ErrorCode::UnknownOutcome`].
+    Partial,
 }
 
 impl ErrorOutcome {
@@ -317,12 +319,14 @@ impl ErrorOutcome {
             ErrorOutcome::NotExecuted => "not_executed",
             ErrorOutcome::NothingWritten => "nothing_written",
             ErrorOutcome::NothingRemoved => "nothing_removed",
+            ErrorOutcome::Partial => "partial",
         }
     }
 
     /// Parses the output of [`ErrorOutcome::as_str`]. Returns `None` for an unknown outcome.
     pub fn parse(name: &str) -> Option<ErrorOutcome> {
-        let all = [ErrorOutcome::NotExecuted, ErrorOutcome::NothingWritten, ErrorOutcome::NothingRemoved];
+        use ErrorOutcome::{NotExecuted, NothingRemoved, NothingWritten, Partial};
+        let all = [NotExecuted, NothingWritten, NothingRemoved, Partial];
         all.into_iter().find(|outcome| outcome.as_str() == name)
     }
 
@@ -332,6 +336,7 @@ impl ErrorOutcome {
             ErrorOutcome::NotExecuted => "; the request was not executed",
             ErrorOutcome::NothingWritten => "; nothing was written",
             ErrorOutcome::NothingRemoved => "; nothing was removed",
+            ErrorOutcome::Partial => "",
         }
     }
 }
@@ -375,6 +380,14 @@ impl Error {
     pub fn hint(mut self, hint: impl Into<String>) -> Error {
         self.hint = Some(hint.into());
         self
+    }
+
+    /// Creates the error for an operation of several steps, of which one has failed with `cause`. `progress` says what
+    /// the other steps have done.
+    pub fn partially_applied(progress: &str, cause: &Error) -> Error {
+        // The outcome of `cause` is left out, because it holds only for the step that failed.
+        let detail = format!("partially applied: {progress} ({})", cause.detail());
+        Error::new(ErrorCode::UnknownOutcome, detail).outcome(ErrorOutcome::Partial)
     }
 
     /// Creates the error for a write that may or may not have been applied, with a hint on how to find out.

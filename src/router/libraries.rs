@@ -41,10 +41,7 @@ impl Router {
             // A long transaction may have used up the time.
             let deadline = deadline.max(Instant::now() + options.timeout / 2);
             Box::pin(self.settle(owner, caller.tenant(), deadline)).await.map_err(|error| {
-                let cause = error.detail();
-                let detail =
-                    format!("partially applied: not every group has the current libraries yet ({cause})");
-                Error::new(ErrorCode::UnknownOutcome, detail)
+                Error::partially_applied("not every group has the current libraries yet", &error)
                     .hint("a group receives them as soon as it is available; check with `catstore status`")
             })?;
         }

@@ -20,10 +20,7 @@ impl DeletedKeys {
         if deleted == 0 {
             return error;
         }
-        // The outcome of `error` is left out, because it holds only for the step that failed.
-        let cause = error.detail();
-        let detail =
-            format!("partially applied: at least {deleted} keys were deleted, others may remain ({cause})");
-        Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the deletion")
+        let progress = format!("at least {deleted} keys were deleted, others may remain");
+        Error::partially_applied(&progress, &error).hint("repeat the deletion")
     }
 }

@@ -31,6 +31,8 @@ pub enum CommandErrorKind {
     UnknownOutcome,
     /// The keys of the command are in several groups.
     CrossSlot,
+    /// Only a part of the command has been applied.
+    Partial,
 }
 
 /// An error from a single command, with the same message as in Redis.

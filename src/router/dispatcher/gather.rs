@@ -96,9 +96,6 @@ impl GatherState {
 }
 
 fn partially_applied(error: &Error) -> Error {
-    // The outcome of `error` is left out, because it holds only for the group that failed.
-    let cause = error.detail();
-    let detail =
-        format!("partially applied: other groups may have written their keys, but one failed ({cause})");
-    Error::new(ErrorCode::UnknownOutcome, detail).hint("read the keys to check which writes were applied")
+    Error::partially_applied("other groups may have written their keys, but one failed", error)
+        .hint("read the keys to check which writes were applied")
 }

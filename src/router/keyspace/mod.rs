@@ -164,11 +164,8 @@ impl Router {
         let mut has_progressed = false;
         match self.remove_keys(caller, database, scope, options, &mut has_progressed).await {
             Err(error) if has_progressed => {
-                // The outcome of `error` is left out, because it holds only for the step that failed.
-                let cause = error.detail();
-                let detail =
-                    format!("partially applied: some keys were removed, others may remain ({cause})");
-                Err(Error::new(ErrorCode::UnknownOutcome, detail).hint("repeat the command"))
+                let progress = "some keys were removed, others may remain";
+                Err(Error::partially_applied(progress, &error).hint("repeat the command"))
             }
             result => result,
         }

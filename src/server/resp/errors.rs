@@ -1,7 +1,7 @@
 //! Redis error replies. Clients use the first word of an error to decide whether to retry.
 
 use crate::api::Cause;
-use crate::error::{Error, ErrorCode, RetryAdvice};
+use crate::error::{Error, ErrorCode, ErrorOutcome, RetryAdvice};
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 
 pub(super) const NO_AUTH: CommandError =
@@ -19,6 +19,9 @@ pub(super) fn from_error(error: &Error) -> CommandError {
         ErrorCode::Locked => ("READONLY", CommandErrorKind::Other),
         ErrorCode::NoWorkers => ("CLUSTERDOWN", CommandErrorKind::Unavailable),
         ErrorCode::Overloaded => ("TRYAGAIN", CommandErrorKind::Overloaded),
+        ErrorCode::UnknownOutcome if error.stated_outcome() == Some(ErrorOutcome::Partial) => {
+            ("ERR outcome unknown:", CommandErrorKind::Partial)
+        }
         ErrorCode::UnknownOutcome => ("ERR outcome unknown:", CommandErrorKind::UnknownOutcome),
         ErrorCode::KeyTooLong | ErrorCode::ValueTooLarge | ErrorCode::RequestTooLarge => {
             ("ERR", CommandErrorKind::Limit)
@@ -57,7 +60,7 @@ pub(super) fn status_of(error: &CommandError) -> u16 {
         CommandErrorKind::Forbidden => 403,
         CommandErrorKind::Limit | CommandErrorKind::AbortingLimit => 413,
         CommandErrorKind::Overloaded | CommandErrorKind::Unavailable => 503,
-        CommandErrorKind::UnknownOutcome => 504,
+        CommandErrorKind::UnknownOutcome | CommandErrorKind::Partial => 504,
         CommandErrorKind::Full => 507,
     }
 }
@@ -69,7 +72,9 @@ pub(super) fn cause_of(error: &CommandError) -> Option<Cause> {
         | CommandErrorKind::AbortingLimit
         | CommandErrorKind::Overloaded
         | CommandErrorKind::Full => Some(Cause::Limit),
-        CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome => Some(Cause::Unavailable),
+        CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome | CommandErrorKind::Partial => {
+            Some(Cause::Unavailable)
+        }
         CommandErrorKind::Other
         | CommandErrorKind::WrongType
         | CommandErrorKind::ScriptsDisabled

@@ -133,6 +133,7 @@ impl Session {
 
     /// Returns whether the connection is closed instead of getting `error`, so that the client turns to another node.
     pub(super) fn hangs_up_instead_of(&self, error: &CommandError) -> bool {
+        // A partial result is always reported. A library that resent a flush that ran out of time would do so forever.
         if !matches!(error.kind(), CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome) {
             return false;
         }
