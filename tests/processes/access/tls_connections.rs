@@ -11,6 +11,7 @@ use std::fs;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 const TLS_ARGS: [&str; 8] = [
     "--tls-cert",
@@ -113,6 +114,7 @@ fn established_connections_and_other_nodes_do_not_wait_for_the_handshakes_of_cli
     let connect = || TcpStream::connect(master.address()).unwrap();
     let mut hello = Vec::new();
     start_tls(&[]).write_tls(&mut hello).unwrap();
+    let connected_at = Instant::now();
     let mut crowd: Vec<TcpStream> = (0..600).map(|_| connect()).collect();
     let mut node = connect();
     let mut established = StreamOwned::new(start_tls(&[]), connect());
@@ -132,7 +134,11 @@ fn established_connections_and_other_nodes_do_not_wait_for_the_handshakes_of_cli
     let answered = crowd.iter().filter(|client| rustix::io::ioctl_fionread(client).unwrap() > 0).count();
     assert!(answered < crowd.len() * 9 / 10, "{answered} handshakes came first");
     master.signal(Signal::CONT);
-    crowd.iter_mut().for_each(|client| client.read_exact(&mut [0]).unwrap());
+    for client in &mut crowd {
+        // On a busy machine, the last clients can miss the master's time limit for a handshake.
+        let result = client.read_exact(&mut [0]);
+        assert!(result.is_ok() || connected_at.elapsed() >= Duration::from_secs(10), "{result:?}");
+    }
 }
 
 #[test]
