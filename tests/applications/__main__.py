@@ -101,8 +101,9 @@ def main():
         problems = [problem for application in applications for problem in find_problems(application, operator)]
         losers = [application.spec for application in applications if application.lost_jobs()]
         problems += on_redis.check(site, losers)
-        for application in applications if problems else []:
-            application.print_errors(operator.clock)
+        for application in applications:
+            if any(problem.startswith(application.spec.name) for problem in problems):
+                application.print_errors(operator.clock)
         assert not problems, "\n".join([f"failed with SEED={seed}", *problems])
 
 

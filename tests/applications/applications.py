@@ -141,7 +141,7 @@ class Application:
         print(f"--- {self.spec.name}")
         for event in {event.detail: event for event in self.events("error") + self.events("exit")}.values():
             print(clock(event.time), event.detail)
-        print((self.directory / "log").read_text(errors="replace")[-1500:])
+        print((self.directory / "log").read_text(errors="replace")[-20_000:])
 
 
 def finish_jobs(applications):
