@@ -324,7 +324,7 @@ class ReadsAmongWrites(Workload):
 
     data: Dataset
     connections: int
-    rate: int
+    rate: int = 2000
 
     def _request(self, is_read):
         key = self.data.key(random.randrange(self.data.keys))

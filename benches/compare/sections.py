@@ -60,7 +60,7 @@ def cloud_reads(runner):
     servers = [runner.start(BalancedCatstore), runner.start(CloudRedis, mode="usual")]
     data = Dataset(runner.settings.keys, 100)
     for title, connections in [("a pool of 100 connections", 100), ("one connection", 1)]:
-        reads = ReadsAmongWrites(data, connections, 2000)
+        reads = ReadsAmongWrites(data, connections)
         runner.compare(f"Reads among 10% writes, on {title}", None, _same(reads, servers), duration=2)
 
 
