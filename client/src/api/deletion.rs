@@ -1,7 +1,7 @@
 //! The result of a deletion by prefix.
 
 use super::json::JsonBytes;
-use crate::error::{Error, ErrorCode};
+use crate::error::Error;
 use serde::{Deserialize, Serialize};
 
 /// The response to `DELETE /kv?prefix=P`.
