@@ -83,7 +83,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Forbidden`] if the token may not read any key with this prefix.
+    /// Returns [`ErrorCode::Forbidden`] if the token may not read the database.
     ///
     /// # Examples
     ///

@@ -27,10 +27,10 @@ fn run(script: Script, data: &[u8]) {
         ScriptConfig { handler: Some(execute_script_call), real_time: true, isolates_compiler: true };
     // Most scripts get little memory, and not all the same, so that it runs out in many different places.
     let script_bytes = match script.size() as u64 % 16 {
-        0 => config.strict.script_bytes,
+        0 => kv::Limits::BOUNDED.script_bytes,
         share => share * (48 << 10),
     };
-    config.long = kv::Limits { time_us: 100_000, script_bytes, ..config.strict };
+    config.long = kv::Limits { time_us: 100_000, script_bytes, ..kv::Limits::BOUNDED };
     let mut keyspace = Keyspace::load(&**STATE, &config).unwrap();
     let view = STATE.view().unwrap();
     let command =

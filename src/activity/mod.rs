@@ -95,28 +95,17 @@ pub struct Audience {
     sender: Caller,
     /// The start of the first keys, in their stored form.
     keys: Vec<Vec<u8>>,
-    is_confined: bool,
 }
 
 impl Audience {
-    /// `is_confined` tells whether the request concerns nothing but `keys`, which a script cannot promise.
-    pub fn new<'a>(sender: &Caller, keys: impl IntoIterator<Item = &'a [u8]>, is_confined: bool) -> Audience {
-        let mut rest = keys.into_iter().map(|key| key[..key.len().min(MAX_KEY_BYTES)].to_vec());
-        let keys: Vec<_> = rest.by_ref().take(MAX_KEYS).collect();
-        Audience {
-            sender: sender.clone(),
-            is_confined: is_confined && !keys.is_empty() && rest.next().is_none(),
-            keys,
-        }
+    pub fn new<'a>(sender: &Caller, keys: impl IntoIterator<Item = &'a [u8]>) -> Audience {
+        let keys = keys.into_iter().take(MAX_KEYS).map(|key| key[..key.len().min(MAX_KEY_BYTES)].to_vec());
+        Audience { sender: sender.clone(), keys: keys.collect() }
     }
 
-    /// Returns whether `viewer` may read all that the sender may read, or all that the request concerns. The latter is
-    /// not enough for a database's token, because the keys may be those of an earlier database with its number.
+    /// Returns whether `viewer` may read all that the sender may read.
     pub fn includes(&self, viewer: &Caller) -> bool {
         viewer.covers(&self.sender)
-            || self.is_confined
-                && viewer.database_id().is_none()
-                && self.keys.iter().all(|key| viewer.check_key(key).is_ok())
     }
 }
 

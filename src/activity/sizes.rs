@@ -56,7 +56,7 @@ impl Sizes {
             for &(number, generation, size) in &sample.sizes {
                 let exists =
                     generation == view.databases.get(&number).map_or(0, |settings| settings.generation);
-                if exists && !viewer.is_restricted() && viewer.databases().contains(number) {
+                if exists && viewer.databases().contains(number) {
                     bytes.insert(number, size);
                 }
             }

@@ -134,7 +134,6 @@ impl Log {
         let Execution { count: pipelined, duration_us, cost } = execution;
         let phases = execution.phases();
         // The figures are those of the whole pipeline, which may have used other keys.
-        summary.audience.is_confined &= pipelined == 1;
         let time = wall_clock_ms();
         let rows = cost.work.rows;
         let Lists { lists, next_id, .. } = &mut *self.lists.lock();

@@ -272,7 +272,7 @@ mod tests {
         fn summarize(&self, index: usize) -> Summary {
             let key = if index.is_multiple_of(4) { "hot".to_owned() } else { index.to_string() };
             let client = Sender::default();
-            let audience = Audience::new(&Caller::admin(), [key.as_bytes()], true);
+            let audience = Audience::new(&Caller::admin(), [key.as_bytes()]);
             Summary { audience, client, command: "get".into(), database: 0, arguments: Vec::new() }
         }
     }

@@ -22,11 +22,10 @@ fn part(reports: &Reports, group: u32, number: u8) -> Option<&DatabaseReport> {
     leader(reports, group)?.databases.iter().find(|part| part.number == number)
 }
 
-/// Returns the numbers that a new database may get if they are empty, the best first. `named` are those in the token file.
+/// Returns the numbers that a new database may get if they are empty, the best first.
 pub fn free_numbers(
     topology: &Topology,
     reports: &Reports,
-    named: &BTreeSet<u8>,
     group: Option<u32>,
 ) -> Vec<u8> {
     let room = room_by_group(topology, reports);
@@ -34,7 +33,7 @@ pub fn free_numbers(
     for number in REDIS_DATABASES..DATABASE_COUNT {
         let Some(owner) = database_slot(number).and_then(|slot| topology.slots.owner(slot)) else { continue };
         let has_data = part(reports, owner, number).is_some_and(|part| part.bytes > 0);
-        if has_data || named.contains(&number) || !topology.is_unclaimed(number) {
+        if has_data || !topology.is_unclaimed(number) {
             continue;
         }
         // The clients of a former owner may still be running, so that number is reused as late as possible.

@@ -6,7 +6,6 @@ use super::shared::database_tokens::TokenInUse;
 use crate::access::Caller;
 use crate::api::NodeState;
 use crate::error::{Error, ErrorCode, Result};
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -66,10 +65,5 @@ impl Node {
             }
             None => Some((Caller::admin(), Login::default())),
         })
-    }
-
-    /// Returns the databases that a token in this node's file is limited to.
-    pub fn databases_in_token_file(&self) -> BTreeSet<u8> {
-        self.options().tokens.as_ref().map(|tokens| tokens.get().listed_databases()).unwrap_or_default()
     }
 }

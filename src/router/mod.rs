@@ -71,9 +71,6 @@ use std::time::Duration;
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
 
-/// See [`Router::max_reply_bytes`].
-const STRICT_REPLY_BYTES: usize = 64 << 20;
-
 /// The node that a [`Router`] runs in.
 pub trait Host: Send + Sync + 'static {
     /// Returns the latest routing table.
@@ -259,14 +256,14 @@ impl Router {
         self.max_value
     }
 
-    /// Returns the limits on the transactions of `caller`. The leader applies its own as well.
-    pub fn request_limits(&self, caller: &Caller) -> RequestLimits {
-        RequestLimits::of(caller, self.max_value, self.limits.bytes)
+    /// Returns the limits on transactions. The leader applies its own as well.
+    pub fn request_limits(&self) -> RequestLimits {
+        RequestLimits::new(self.max_value, self.limits.bytes)
     }
 
-    /// Returns the size of the largest reply that this node assembles for `caller` from the replies of several groups.
-    pub fn max_reply_bytes(&self, caller: &Caller) -> usize {
-        if caller.is_restricted() { STRICT_REPLY_BYTES } else { self.limits.bytes as usize }
+    /// Returns the size of the largest reply that this node assembles from the replies of several groups.
+    pub fn max_reply_bytes(&self) -> usize {
+        self.limits.bytes as usize
     }
 
     /// Returns the time before which no request that this node executes should time out, because the node is busy with

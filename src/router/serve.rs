@@ -174,11 +174,7 @@ fn check_forwarded(request: &mut Request) -> Result<()> {
             request.caller.check_role(Role::Admin)?;
         }
         // The sender cannot know this node's settings. Evaluation applies them to each transaction separately.
-        transaction.check_limits(&RequestLimits::of(
-            &request.caller,
-            u64::MAX,
-            TransactionLimits::MAX_BYTES,
-        ))?;
+        transaction.check_limits(&RequestLimits::new(u64::MAX, TransactionLimits::MAX_BYTES))?;
     }
     Ok(())
 }
@@ -191,7 +187,7 @@ mod tests {
 
     #[test]
     fn forwarded_requests_are_not_trusted() {
-        let writer = Caller::new(Role::Write, "k".into());
+        let writer = Caller::with_role(Role::Write);
         let check = |caller: &Caller, transactions: Vec<Transaction>| {
             let mut request =
                 Request { transactions, ..Request::single(caller.clone(), Transaction::default()) };
@@ -201,7 +197,6 @@ mod tests {
             |size| Transaction::single(Set::new(Key::new(0, "k".into()).unwrap(), vec![0; size].into()));
         let cleanup = || vec![Transaction::single(InternalCommand::Cleanup)];
         assert_eq!(check(&writer, vec![set(1)]), Ok(1 << 20));
-        assert_eq!(check(&writer, vec![set(9 << 20)]), Err(ErrorCode::RequestTooLarge));
         assert_eq!(check(&writer, vec![set(1); 1025]), Err(ErrorCode::RequestTooLarge));
         assert_eq!(check(&writer, cleanup()), Err(ErrorCode::Forbidden));
         assert!(check(&Caller::admin(), cleanup()).is_ok());

@@ -3,7 +3,7 @@
 use super::redis_client::{self, Redis};
 use super::test_env::found_cluster;
 use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::sync::OnceLock;
 
 /// An access token accepted by a [`TenantCluster`].
@@ -11,22 +11,23 @@ use std::sync::OnceLock;
 pub struct Token {
     pub secret: &'static str,
     pub role: &'static str,
-    pub prefix: &'static str,
 }
 
-pub const ADMIN: Token = Token { secret: "admin-0123456789abcdef0123456789", role: "admin", prefix: "" };
-pub const READER: Token = Token { secret: "reader-0123456789abcdef012345678", role: "read", prefix: "" };
-pub const WRITER: Token = Token { secret: "writer-0123456789abcdef012345678", role: "write", prefix: "" };
-pub const PREFIX_READER: Token =
-    Token { secret: "t-reader-0123456789abcdef0123456", role: "read", prefix: "t/" };
-pub const PREFIX_WRITER: Token =
-    Token { secret: "t-writer-0123456789abcdef0123456", role: "write", prefix: "t/" };
-/// The tenant that must not be affected by the others.
-pub const BYSTANDER: Token =
-    Token { secret: "bystander-0123456789abcdef012345", role: "write", prefix: "b/" };
-/// A token that is limited to database 1.
+pub const ADMIN: Token = Token { secret: "admin-0123456789abcdef0123456789", role: "admin" };
+pub const MONITOR: Token = Token { secret: "monitor-0123456789abcdef01234567", role: "monitor" };
+pub const READER: Token = Token { secret: "reader-0123456789abcdef012345678", role: "read" };
+pub const WRITER: Token = Token { secret: "writer-0123456789abcdef012345678", role: "write" };
+/// The tokens of database 0.
+pub const TENANT_READER: Token =
+    Token { secret: "catdb0_1111111111111111111111111111111111111111111111111111111111111111", role: "read" };
+pub const TENANT_WRITER: Token =
+    Token { secret: "catdb0_2222222222222222222222222222222222222222222222222222222222222222", role: "write" };
+/// The token of database 1.
 pub const DATABASE_WRITER: Token =
-    Token { secret: "database-0123456789abcdef0123456", role: "write", prefix: "" };
+    Token { secret: "catdb1_3333333333333333333333333333333333333333333333333333333333333333", role: "write" };
+/// The token of database 2, which must not be affected by the others.
+pub const BYSTANDER: Token =
+    Token { secret: "catdb2_4444444444444444444444444444444444444444444444444444444444444444", role: "write" };
 
 impl Token {
     /// Opens a Redis connection with this token.
@@ -102,10 +103,8 @@ impl TenantCluster {
     /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each server.
     pub fn start_with(size: usize, mut adjust: impl FnMut(NodeSpec) -> NodeSpec) -> TenantCluster {
         let env = TestEnv::new();
-        let tokens = [ADMIN, READER, WRITER, PREFIX_READER, PREFIX_WRITER, BYSTANDER];
-        let lines = tokens.map(|token| format!("{} {} {}\n", token.role, token.secret, token.prefix));
-        let text = format!("{}write {} db=1\n", lines.concat(), DATABASE_WRITER.secret);
-        std::fs::write(env.path("cwd/tokens"), text).expect("write the token file");
+        let lines = [ADMIN, MONITOR, READER, WRITER].map(|token| format!("{} {}\n", token.role, token.secret));
+        std::fs::write(env.path("cwd/tokens"), lines.concat()).expect("write the token file");
         let spec =
             |_| adjust(env.node_spec("server", free_port(), &["--token-file", "tokens", "--no-rebalance"]));
         let cluster = TenantCluster {
@@ -123,7 +122,21 @@ impl TenantCluster {
             };
             statuses.iter().all(is_settled).then_some(())
         });
+        for token in [TENANT_READER, TENANT_WRITER, DATABASE_WRITER, BYSTANDER] {
+            cluster.add_token(token);
+        }
         cluster
+    }
+
+    /// Adds the token of a database, and names it after its role.
+    fn add_token(&self, token: Token) {
+        let (database, secret) = token.secret["catdb".len()..].split_once('_').expect("a database's token");
+        let body = json!({"name": token.role, "read_only": token.role == "read", "secret": secret}).to_string();
+        let path = format!("/tokens/{database}");
+        wait_until("all servers accept the token", || {
+            ADMIN.request(&mut Session::new(self.servers[0].port), "POST", &path, &[], Some(body.as_bytes()));
+            self.servers.iter().all(|server| token.get(server, "/cluster").status == 200).then_some(())
+        });
     }
 
     /// Returns a server outside the group, which forwards every request. The first call starts it.

@@ -4,8 +4,7 @@ import threading
 
 ADMIN_TOKEN = "test-admin-token"
 READER_TOKEN = "test-reader-token"
-DATABASE_TOKEN = "test-database-token"
-TOKENS = f"admin {ADMIN_TOKEN}\nread {READER_TOKEN} public/\nwrite {DATABASE_TOKEN} db=2,3\n"
+TOKENS = f"admin {ADMIN_TOKEN}\nread {READER_TOKEN}\n"
 
 
 @contextlib.contextmanager

@@ -4,7 +4,7 @@ import pathlib
 from playwright.sync_api import expect
 
 from .console import HOSTILE
-from .nodes import DATABASE_TOKEN, READER_TOKEN
+from .nodes import READER_TOKEN
 
 CAT_IMAGE = pathlib.Path(__file__).parents[2] / "examples/cat.jpg"
 CONFLICT = "modified by another client"
@@ -287,7 +287,6 @@ def test_read_only_token(cluster, console):
     cluster.add("server")
     redis = cluster.redis()
     redis("HSET", "public/hash", "name", "Tom")
-    redis("SET", "secret", "x")
     page = console.open("keys", READER_TOKEN)
     anonymous = console.browser.new_context()
     assert [anonymous.request.get(console.origin + path).status for path in ["/", "/ui/main.js"]] == [401, 401]
@@ -295,13 +294,12 @@ def test_read_only_token(cluster, console):
     console.see("All servers are up")
     console.key("public/hash").click()
     console.row("Tom").wait_for()
-    assert console.key("secret").count() == page.locator("#value button:visible, #new:visible").count() == 0
+    assert page.locator("#value button:visible, #new:visible").count() == 0
     redis("SET", "public/live", "x")
     console.key("public/live").click()
     expect(console.editor).not_to_be_editable()
     console.go("Command line")
     assert console.run("SET public/live y").startswith("(error)")
-    assert console.run("GET secret").startswith("(error)")
     assert console.run("GET public/live") == '"x"'
 
 
@@ -311,10 +309,10 @@ def test_database_token(cluster, console):
     other("SET", "secret", "x")
     other("EVAL", "for i = 1, 4e6 do end", 1, "secret")
     cluster.redis(db=2)("SET", "mine", "x")
-    page = console.open("keys?db=1", DATABASE_TOKEN)
+    page = console.open("keys?db=1", cluster.database("token", "2", "--name", "app")["token"])
     console.key("mine").click()
     expect(console.editor).to_have_value("x")
-    assert page.locator("#database option").evaluate_all("all => all.map(option => option.value)") == ["2", "3"]
+    assert page.locator("#database option").evaluate_all("all => all.map(option => option.value)") == ["2"]
     # What the token may not see is not mistaken for an outage.
     console.see("All servers are up")
     for view, text in [

@@ -396,7 +396,7 @@ impl Client {
         // Replays may come from any client, so all tokens belong to the same tenant.
         let caller = match group {
             Some(_) => access::Caller::admin(),
-            None => access::Caller::new(Role::Write, Blob::default()),
+            None => access::Caller::with_role(Role::Write),
         };
         let mut dispatched = transactions.clone();
         if sys.bug == Bug::ReorderedPipeline && dispatched.len() > 1 {

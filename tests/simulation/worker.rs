@@ -71,7 +71,7 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         written_bytes: sys.between(2 * min_bytes, 4 * min_bytes),
         reply_bytes: sys.between(min_bytes, 3 * min_bytes),
         time_us: u64::MAX,
-        ..defaults.strict
+        ..Limits::BOUNDED
     };
     kv::Config {
         light: limits((1, 8), LARGE_VALUE_SIZE / 4),

@@ -1,15 +1,11 @@
 //! `catstore token`: creates and extends token files, and issues certificates from a private CA.
 
 use super::authority::Request;
-use crate::access::Databases;
 use crate::cmd::keys::get;
-use crate::cmd::options::arg_bytes;
 use crate::cmd::terminal::output;
-use crate::encoding::percent::encode;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::tokens::{DATABASES_FIELD, NAME_FIELD, new_token, parse_name};
+use crate::node::tokens::{NAME_FIELD, new_token, parse_name};
 use rustix::fs::{FileType, Mode};
-use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -19,29 +15,22 @@ pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// Arguments of `catstore token`.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("new").multiple(true))]
 pub struct Args {
     /// Token file of the cluster; created with one admin token if it does not exist
     #[arg(value_name = "FILE", default_value = "catstore-token")]
     file: PathBuf,
     /// Add a token with this role and print it in the format of a client token file
-    #[arg(long, value_name = "ROLE", value_parser = ["read", "write", "admin"], group = "new")]
+    #[arg(long, value_name = "ROLE", value_parser = ["monitor", "read", "write", "admin"])]
     role: Option<String>,
-    /// Restrict the new token to keys with this prefix
-    #[arg(long = "for", value_name = "PREFIX", requires = "new")]
-    prefix: Option<OsString>,
-    /// Restrict the new token to these Redis databases. Without --role, it gets the write role
-    #[arg(long, value_name = "N,…", group = "new")]
-    db: Option<Databases>,
     /// Name of the new token in CLIENT LIST, top, the slow log and audit lines
-    #[arg(long, value_name = "NAME", requires = "new", value_parser = parse_name)]
+    #[arg(long, value_name = "NAME", requires = "role", value_parser = parse_name)]
     name: Option<String>,
     /// Write the token to a new file with mode 0600 instead of printing it
-    #[arg(short, long, value_name = "CLIENT_FILE", requires = "new")]
+    #[arg(short, long, value_name = "CLIENT_FILE", requires = "role")]
     output: Option<PathBuf>,
     /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address. The certificates
     /// are signed by the CA in catstore-ca.pem
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "new")]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
     #[arg(value_parser = parse_host)]
     tls: Vec<String>,
     /// Add these names to every certificate, now and later: a name that all nodes share, or a wildcard such as *.db.example.com
@@ -58,18 +47,7 @@ pub struct Args {
 
 impl Args {
     /// Creates the requested tokens and certificates.
-    pub fn run(mut self) -> Result<()> {
-        self.role = self.role.or(self.db.map(|_| "write".to_owned()));
-        let is_admin = self.role.as_deref() == Some("admin");
-        if self.prefix.as_ref().is_some_and(|prefix| prefix.is_empty() || is_admin) {
-            return Err(Error::new(
-                ErrorCode::Usage,
-                "--for requires a non-empty prefix and the read or write role",
-            ));
-        }
-        if is_admin && self.db.is_some() {
-            return Err(Error::new(ErrorCode::Usage, "--db requires the read or write role"));
-        }
+    pub fn run(self) -> Result<()> {
         let request = Request {
             token_file: &self.file,
             hosts: &self.tls,
@@ -102,10 +80,8 @@ impl Args {
             let path = std::path::absolute(&self.file).unwrap_or(self.file);
             return output::write(format!("{}\n", path.display()).as_bytes());
         };
-        let prefix = self.prefix.map(|prefix| format!(" {}", encode(arg_bytes(&prefix)).replace("%2F", "/")));
-        let databases = self.db.map(|list| format!(" {DATABASES_FIELD}{list}")).unwrap_or_default();
         let name = self.name.map(|name| format!(" {NAME_FIELD}{name}")).unwrap_or_default();
-        let line = format!("{role} {}{}{databases}{name}\n", new_token()?, prefix.unwrap_or_default());
+        let line = format!("{role} {}{name}\n", new_token()?);
         // Prepare the destination first, so that a failure does not leave an unused token in the token file.
         match &self.output {
             Some(path) if path.exists() => {

@@ -9,7 +9,7 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
 use crate::kv::model::libraries::LibraryOwner;
-use crate::kv::model::{Key, RequestLimits, STRICT_REQUEST_KEYS};
+use crate::kv::model::{Key, RequestLimits};
 use crate::kv::types::command::Command;
 use crate::kv::types::function::{CopyStep, FunctionCommand, Update};
 use crate::kv::types::hash::HashCommand;
@@ -28,8 +28,9 @@ use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// The maximum number of steps in a load.
-const MAX_STEPS: usize = 2 * STRICT_REQUEST_KEYS;
+/// The maximum numbers of commands and of steps in a load.
+const MAX_COMMANDS: usize = 32 << 10;
+const MAX_STEPS: usize = 2 * MAX_COMMANDS;
 /// The maximum length of a content type together with a content encoding.
 const MAX_CONTENT_TYPE_BYTES: usize = 1024;
 
@@ -121,8 +122,8 @@ pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transact
         load = rest;
         builder.add(step)?;
         steps += 1;
-        if steps > MAX_STEPS || builder.transaction.commands.len() > STRICT_REQUEST_KEYS {
-            return Err(RequestLimits::strict(0).too_many_keys());
+        if steps > MAX_STEPS || builder.transaction.commands.len() > MAX_COMMANDS {
+            return Err(RequestLimits { keys: MAX_COMMANDS, ..*limits }.too_many_keys());
         }
     }
     if builder.transaction.is_read_only() || builder.transaction.commands.iter().any(Command::runs_alone) {
@@ -281,7 +282,7 @@ mod tests {
         let items = items.into_iter().map(|item| LoadStep::Item(Element(item)));
         let steps = [LoadStep::Replace(b"a".to_vec().into(), key_type)].into_iter().chain(items);
         let load: Vec<u8> = steps.flat_map(|step| crate::encoding::codec::encode(&step).unwrap()).collect();
-        parse(&load, &RequestLimits::strict(0)).map(|(_, transaction)| transaction)
+        parse(&load, &RequestLimits::new(0, 8 << 20)).map(|(_, transaction)| transaction)
     }
 
     #[test]
@@ -305,7 +306,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_never_panic(load in prop::collection::vec(0..20u8, 0..60)) {
-            let _ = parse(&load, &RequestLimits::strict(0));
+            let _ = parse(&load, &RequestLimits::new(0, 8 << 20));
         }
     }
 }

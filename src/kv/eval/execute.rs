@@ -10,6 +10,7 @@ use crate::kv::model::{Failure, Outcome, Reply, UseKind};
 use crate::kv::txn::{Published, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::key::KeyCommand;
+use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::string::StringCommand;
 use smallvec::SmallVec;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -34,11 +35,16 @@ pub fn is_internal(transaction: &Transaction) -> bool {
 
 /// Runs the checks that must pass before the transaction accesses any row.
 pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
-    transaction.check_limits(&txn.config().request_limits_of(txn.caller()))?;
+    transaction.check_limits(&txn.config().request_limits())?;
     if transaction.commands.iter().any(|command| matches!(command, Command::Internal(_))) {
         return Ok(txn.caller().check_role(Role::Admin)?);
     }
-    txn.caller().check_role(if transaction.is_read_only() { Role::Read } else { Role::Write })?;
+    let role = match transaction.commands[..] {
+        [Command::Keyspace(KeyspaceCommand::Count(_))] if transaction.preconditions.is_empty() => Role::Monitor,
+        _ if transaction.is_read_only() => Role::Read,
+        _ => Role::Write,
+    };
+    txn.caller().check_role(role)?;
     txn.environment.applied.check_adopted()?;
     // The sender has split a command by outdated routes, which must not cost the command its atomicity.
     if transaction.atomicity == Atomicity::Share && txn.slots().is_whole(0) {

@@ -15,6 +15,10 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// A call begins no further transaction once it has read this many bytes of values, or has run for this long.
+const MAX_CALL_BYTES: u64 = 64 << 20;
+const MAX_CALL_US: u64 = 1_500_000;
+
 /// How much one call of [`read`] may read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReadBudget {
@@ -101,7 +105,7 @@ fn run_reads(
     let config = &applied.config;
     let mut overlay = Overlay::default();
     let small = Budget::reduced(config.small_read, elapsed_us);
-    let reply_target = request.reply_target_bytes.min(config.strict_read.reply_bytes as usize);
+    let reply_target = request.reply_target_bytes.min(MAX_CALL_BYTES as usize);
     let mut reply_bytes: usize = response.results.iter().flatten().map(Outcome::size).sum();
     let mut work_bytes = 0;
     let mut has_run_script = false;
@@ -112,7 +116,7 @@ fn run_reads(
     let may_mark = !request.stale && applied.control.whole_uses.is_empty();
     for transaction in request.transactions.iter().skip(response.results.len()) {
         // Stop if the response is full, or if the transaction needs the log or another budget.
-        if reply_bytes > reply_target || work_bytes > config.strict_read.work_bytes || is_late {
+        if reply_bytes > reply_target || work_bytes > MAX_CALL_BYTES || is_late {
             response.stop = Some(Stop::Yield);
         }
         if response.stop.is_some() {
@@ -128,10 +132,10 @@ fn run_reads(
 
         // Run it on the snapshot.
         let large = (budget != ReadBudget::Small)
-            .then(|| large_budget(config, &request.caller, transaction, elapsed_us));
+            .then(|| large_budget(config, transaction, elapsed_us));
         let budget = large.as_ref().unwrap_or(&small);
         let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
-        txn.may_stream = large.is_some() && !has_run_script && !request.caller.is_restricted();
+        txn.may_stream = large.is_some() && !has_run_script;
         let result = execute::catch_panic(|| {
             execute::admit(&txn, transaction)?;
             if may_mark {
@@ -160,7 +164,7 @@ fn run_reads(
             let now_us = elapsed_us();
             response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
             finished_us = now_us;
-            is_late = now_us > config.strict_read.time_us;
+            is_late = now_us > MAX_CALL_US;
             applied.rows_read.fetch_add(large.rows(), Ordering::Relaxed);
         }
         match response.add(result, applied) {
@@ -235,15 +239,11 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
 
 fn large_budget<'a>(
     config: &Config,
-    caller: &Caller,
     transaction: &Transaction,
     elapsed_us: &'a dyn Fn() -> u64,
 ) -> Budget<'a> {
     // Listings have no time limit: they seek at most twice and limit their own page size, so a client would have no
     // way to avoid a timeout.
     let is_listing = matches!(transaction.commands[..], [Command::Keyspace(_)]);
-    let budget = Budget::full(config.read_limits_of(caller), if is_listing { &|| 0 } else { elapsed_us });
-    // A script has the same time limit whether or not it writes.
-    budget.limit_remaining_us(config.limits_of(caller).time_us);
-    budget
+    Budget::full(config.long, if is_listing { &|| 0 } else { elapsed_us })
 }

@@ -229,6 +229,11 @@ impl Transaction {
         self.slots().next().or_else(|| database_slot(self.database)).unwrap_or(0)
     }
 
+    /// Returns the database of the first key, or else [`Transaction::database`].
+    pub fn database_of_keys(&self) -> u8 {
+        self.keys().next().map_or(self.database, Key::database)
+    }
+
     /// Returns whether all commands are read-only.
     pub fn is_read_only(&self) -> bool {
         self.commands.iter().all(Command::is_read)

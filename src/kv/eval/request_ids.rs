@@ -35,9 +35,9 @@ impl NewRequest {
         outcome: &mut Outcome,
     ) -> Result<(), Failure> {
         let tenant = txn.caller().tenant();
-        if self.opens_session && open(txn, &self.session, tenant)? > tenant.max_sessions() {
-            let detail = "this token used too many request IDs in the last ten minutes \
-                          (the limit is 65536 for tokens restricted to a prefix, and 1048576 otherwise)";
+        let max_sessions = max_sessions(txn, transaction.database_of_keys());
+        if self.opens_session && open(txn, &self.session, tenant)? > max_sessions {
+            let detail = format!("this token has used {max_sessions} request IDs in ten minutes, which is the limit");
             let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }
@@ -53,6 +53,14 @@ impl NewRequest {
         let session = Session { number: self.number, time: now(txn), tenant, fingerprint, reply };
         session.save(txn, &self.session)
     }
+}
+
+/// Returns how many sessions a tenant may have in one group. They take no more disk space than the size limit of
+/// `database`, unless that is small.
+fn max_sessions(txn: &Txn<'_>, database: u8) -> u64 {
+    const SESSION_BYTES: u64 = 512;
+    let limit = txn.control().policy(database).max_size.unwrap_or(u64::MAX);
+    (limit / SESSION_BYTES).clamp(1 << 16, 1 << 20)
 }
 
 /// The result of looking up a request ID.

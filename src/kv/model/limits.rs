@@ -1,15 +1,10 @@
 //! The limits that can be checked without reading any data.
 
-use crate::access::Caller;
 use crate::error::{Error, ErrorCode, Result};
 use std::time::Duration;
 
 /// The upper bound of `--max-value`, in bytes. Chunks are numbered with 32 bits.
 pub const MAX_VALUE_SIZE: u64 = 1 << 46;
-
-/// The limits on the request of a [restricted](Caller::is_restricted) caller.
-const STRICT_REQUEST_BYTES: usize = 8 << 20;
-pub const STRICT_REQUEST_KEYS: usize = 32 << 10;
 
 /// The two limits on a transaction that the operator chooses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,21 +39,12 @@ pub struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// Returns the limits of `caller` on a node with this `--max-value` and [`TransactionLimits::bytes`].
-    pub fn of(caller: &Caller, value_bytes: u64, transaction_bytes: u64) -> RequestLimits {
+    /// Returns the limits of a node with this `--max-value` and [`TransactionLimits::bytes`].
+    pub const fn new(value_bytes: u64, transaction_bytes: u64) -> RequestLimits {
         /// The memory that a command and its key take while they are parsed and evaluated.
         const BYTES_PER_KEY: u64 = 128;
-        if caller.is_restricted() {
-            RequestLimits::strict(value_bytes)
-        } else {
-            let bytes = transaction_bytes as usize;
-            let keys = (transaction_bytes / BYTES_PER_KEY) as usize;
-            RequestLimits { value_bytes, bytes, keys }
-        }
-    }
-
-    pub fn strict(value_bytes: u64) -> RequestLimits {
-        RequestLimits { value_bytes, bytes: STRICT_REQUEST_BYTES, keys: STRICT_REQUEST_KEYS }
+        let keys = (transaction_bytes / BYTES_PER_KEY) as usize;
+        RequestLimits { value_bytes, bytes: transaction_bytes as usize, keys }
     }
 
     /// Returns the [size](crate::api::Item::size_of) of the largest item of a collection. It leaves room for the keys, pages

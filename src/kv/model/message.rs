@@ -5,15 +5,14 @@
 
 use crate::access::{Caller, DatabaseId, Role};
 use crate::encoding::codec::Blob;
-use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 
 /// Maximum length of a channel name in bytes.
 pub const MAX_CHANNEL_LEN: usize = 1024;
 
-/// Maximum total length of the channel names that one transaction publishes to under a strict budget. Delivery takes
-/// one round trip per 2 KiB of names.
+/// Maximum total length of the channel names that one transaction publishes to before it becomes a long one. Delivery
+/// takes one round trip per 2 KiB of names.
 pub const MAX_CHANNEL_BYTES: u64 = 128 << 10;
 /// The minimum number of bytes charged for a channel name. This bounds the number of messages in a transaction.
 pub const MIN_CHANNEL_COST: u64 = 16;
@@ -53,18 +52,7 @@ impl Message {
 
     /// Returns whether a subscriber with these permissions may receive the message.
     pub fn is_readable_by(&self, caller: &Caller) -> bool {
-        caller.has_all_keys()
-            || self.subject().starts_with(caller.prefix()) && check_database(caller, &self.channel).is_ok()
-    }
-
-    /// Returns the name that must start with the prefix of a subscriber's token: that of the key if the message is a
-    /// keyspace notification, and otherwise that of the channel.
-    fn subject(&self) -> &[u8] {
-        match memchr::memchr(b':', &self.channel) {
-            Some(colon) if self.channel.starts_with(b"__keyspace@") => &self.channel[colon + 1..],
-            Some(_) if self.channel.starts_with(b"__keyevent@") => &self.payload,
-            _ => &self.channel,
-        }
+        caller.has_all_databases() || check_database(caller, &self.channel).is_ok()
     }
 
     /// Returns the number of bytes that the message counts toward [`MAX_CHANNEL_BYTES`].
@@ -90,17 +78,12 @@ fn check_database(caller: &Caller, channel: &[u8]) -> Result<()> {
     caller.check_database(number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()))
 }
 
-/// Checks that `channel` is a valid name that starts with the caller's prefix, and does not concern another database.
+/// Checks that `channel` is a valid name, and does not concern another database.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
 pub fn check_channel(caller: &Caller, channel: &[u8]) -> Result<()> {
-    if !channel.starts_with(caller.prefix()) {
-        let detail =
-            format!("the token is restricted to channels that start with {}", printable(caller.prefix()));
-        return Err(Error::new(ErrorCode::Forbidden, detail).hint("use another token"));
-    }
     if channel.len() > MAX_CHANNEL_LEN {
         let detail = format!("a channel name is limited to {MAX_CHANNEL_LEN} bytes");
         return Err(Error::new(ErrorCode::RequestTooLarge, detail));

@@ -33,7 +33,7 @@ pub use counters::{
 pub use database::DatabaseState;
 pub use failure::{Failure, cross_slot, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN, STAGING_INFIX, is_staging_key};
-pub use limits::{MAX_VALUE_SIZE, RequestLimits, STRICT_REQUEST_KEYS, TransactionLimits, check_value_size};
+pub use limits::{MAX_VALUE_SIZE, RequestLimits, TransactionLimits, check_value_size};
 pub use lock::{Lock, LockClaim};
 pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message, check_channel};
 pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};

@@ -39,7 +39,7 @@ impl<'a, 't> Calls<'a, 't> {
         txn: &'a mut Txn<'t>,
     ) -> Calls<'a, 't> {
         let scope = ScriptScope { database: script.database, read_only, time_us: None };
-        let limits = txn.config().request_limits_of(txn.caller());
+        let limits = txn.config().request_limits();
         let arguments = Arguments::default();
         Calls { script, handler, context, txn, scope, limits, arguments, failure: None, has_met_limit: false }
     }

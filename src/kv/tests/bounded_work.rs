@@ -151,7 +151,7 @@ fn pagination_resumes_correctly_with_long_names() {
 
 #[test]
 fn published_messages_are_limited() {
-    let mut group = Group::with_config(Config { long: Config::default().strict, ..Config::default() });
+    let mut group = Group::with_config(Config { long: Limits::BOUNDED, ..Config::default() });
     let publish = |length, count| vec![command(&format!("PUBLISH {} m", "c".repeat(length))); count];
     assert_too_large(&mut group, publish(1, 8193));
     assert_too_large(&mut group, publish(1024, 129));

@@ -265,7 +265,7 @@ fn command_error_does_not_abort_the_transaction() {
 
 #[test]
 fn exceeding_the_budget_fails_only_that_transaction() {
-    let mut group = Group::with_config(Config { long: Config::default().strict, ..Config::default() });
+    let mut group = Group::with_config(Config { long: Limits::BOUNDED, ..Config::default() });
     group.run(set("large", vec![1; MIB]));
     let expand =
         |number| KeyCommand::Copy { from: key("large"), to: key(&format!("k{number}")), replace: true };
@@ -359,12 +359,14 @@ fn collections_can_be_drained_on_a_full_disk() {
 fn every_key_access_checks_permissions() {
     let mut group = Group::new();
     for (role, command) in [
-        (Role::Read, set("app/a", "1")),
-        (Role::Write, rename("app/a", "other")),
+        (Role::Read, set("a", "1")),
+        (Role::Write, KeyCommand::Delete(vec![key("a"), Key::new(1, "a".into()).unwrap()]).into()),
         (Role::Write, KeyspaceCommand::Clear.into()),
         (Role::Write, InternalCommand::Cleanup.into()),
     ] {
-        let request = Request::single(Caller::new(role, "app/".into()), Transaction::single(command));
+        let mut caller = Caller::writer_of(0);
+        caller.role = role;
+        let request = Request::single(caller, Transaction::single(command));
         assert_eq!(group.submit(&request).into_reply().unwrap_err().code(), ErrorCode::Forbidden);
     }
     let mut promoted = Group::with_config(Config { promoted_incarnation: 2, ..Config::default() });
@@ -645,7 +647,7 @@ fn overloaded_error_stops_the_rest_of_the_request() {
     let mut group = Group::new();
     let elapsed = std::cell::Cell::new(0);
     let snapshot = group.snapshot();
-    let config = Config { long: Config::default().strict, ..Config::default() };
+    let config = Config { long: Limits::BOUNDED, ..Config::default() };
     group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
     let elapsed_us = &|| elapsed.replace(elapsed.get() + 20_000_000);
     let context = BatchContext { elapsed_us, ..BatchContext::at(1, GroupTime { clock: 1, wall_offset: 0 }) };

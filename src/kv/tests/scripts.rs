@@ -10,7 +10,7 @@ fn group_with(real_time: bool, time_us: u64) -> Group {
     let defaults = Config::default();
     let scripts = ScriptConfig { handler: Some(execute_script_call), real_time, isolates_compiler: false };
     let heavy = Limits { time_us: time_us.min(defaults.heavy.time_us), ..defaults.heavy };
-    Group::with_config(Config { scripts, heavy, long: Limits { time_us, ..defaults.strict }, ..defaults })
+    Group::with_config(Config { scripts, heavy, long: Limits { time_us, ..Limits::BOUNDED }, ..defaults })
 }
 
 /// Creates a group whose script time limit does not depend on machine load.
@@ -377,7 +377,7 @@ fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
             "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() {attack} end, type)"
         );
         let started = cpu_time();
-        let result = eval_as(&mut group, Caller::new(Role::Write, format!("{prefix}").into()), &source);
+        let result = eval_as(&mut group, Caller::of_database(DatabaseId { number: 0, generation: prefix }, false), &source);
         let used = cpu_time() - started;
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
         assert!(used < Duration::from_secs(3), "{attack:.200} took {used:?} of CPU time");
@@ -541,11 +541,10 @@ fn nothing_is_shared_between_calls() {
 #[test]
 fn a_forbidden_key_aborts_the_script() {
     let mut group = group();
-    let caller = Caller::new(Role::Write, "app/".into());
-    group.run(set("secret", "x"));
-    for call in ["'get', 'secret'", "'keys', 's*'", "'rename', 'app/k', 'other'"] {
-        let source = format!("redis.call('set', 'app/k', 1) pcall(redis.pcall, {call}) return 1");
-        assert!(eval_as(&mut group, caller.clone(), &source).contains("restricted to keys"), "{call}");
+    let caller = Caller::writer_of(0);
+    for call in ["'move', 'k', 1", "'copy', 'k', 'k', 'db', 1"] {
+        let source = format!("redis.call('set', 'k', 1) pcall(redis.pcall, {call}) return 1");
+        assert!(eval_as(&mut group, caller.clone(), &source).contains("restricted to database"), "{call}");
     }
     assert_eq!(eval_as(&mut group, caller, "return redis.call('keys', '*')"), "[]");
 }
@@ -554,7 +553,7 @@ fn a_forbidden_key_aborts_the_script() {
 fn tokens_do_not_share_a_virtual_machine() {
     let mut group = group();
     let mut heap_kib = |token_id, source: &str| -> u64 {
-        let caller = Caller::new(Role::Write, format!("{token_id}").into());
+        let caller = Caller::of_database(DatabaseId { number: 0, generation: token_id }, false);
         eval_as(&mut group, caller, &format!("{source} return collectgarbage('count')")).parse().unwrap()
     };
     assert!(heap_kib(1, "ARGV[1] = ('x'):rep(4e6)") > 3000);

@@ -97,7 +97,7 @@ fn only_a_caller_for_all_keys_can_restore_beyond_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 50, false));
     let load = Transaction { atomicity: Atomicity::AllOrNothing, ..Transaction::atomic(commands("SET a #")) };
-    let caller = Caller::in_databases(Role::Write, Blob::default(), Databases::only(DATABASE));
+    let caller = Caller::writer_of(DATABASE);
     let refused = group.submit(&Request::single(caller, load.clone())).into_reply();
     assert_eq!(refused.unwrap_err().code(), ErrorCode::DatabaseFull);
     group.transact(load).unwrap();
@@ -223,8 +223,7 @@ fn full_disk_names_the_largest_databases_only_to_who_may_see_them() {
     let mut group = Group::new();
     group.fill("a", 1);
     group.space = DiskAdmission::new(Some(FreeSpace { bytes: 100 << 20, inodes: 1000 }), 1 << 30);
-    for (databases, is_named) in [(Databases::ALL, true), (Databases::only(0), false)] {
-        let caller = Caller::in_databases(Role::Write, Blob::default(), databases);
+    for (caller, is_named) in [(Caller::with_role(Role::Write), true), (Caller::writer_of(0), false)] {
         let error = group
             .submit(&Request::single(caller, Transaction::single(set("a", "1"))))
             .into_reply()

@@ -234,17 +234,9 @@ impl<'a> Budget<'a> {
         )
     }
 
-    /// Adds the option that raises a limit to `advice`, unless the budget is a strict one.
+    /// Adds the option that raises a limit to `advice`.
     pub fn hint(&self, advice: &str, limit: &str) -> String {
-        if self.is_long() {
-            format!("{advice}, or raise --max-transaction-{limit} on every node")
-        } else {
-            advice.to_owned()
-        }
-    }
-
-    fn is_long(&self) -> bool {
-        self.limits.rows == u64::MAX
+        format!("{advice}, or raise --max-transaction-{limit} on every node")
     }
 
     pub fn charge_message(&self, message: &Message) -> Result<(), Failure> {
@@ -289,12 +281,9 @@ impl<'a> Budget<'a> {
         if self.spent_us() <= self.time_us.get() {
             return Ok(());
         }
-        // A strict limit can be reached because of the load, so a retry may succeed. A long transaction must not be
-        // retried automatically.
-        let code = if self.is_long() { ErrorCode::RequestTooLarge } else { ErrorCode::Overloaded };
         let limit = self.time_us.get() / 1000;
         let detail = format!("the transaction did not finish within {limit} ms");
-        let error = Error::new(code, detail).outcome(ErrorOutcome::NothingWritten);
+        let error = Error::new(ErrorCode::RequestTooLarge, detail).outcome(ErrorOutcome::NothingWritten);
         Err(self.exceeded(error, &self.hint("split it into smaller ones", "time")))
     }
 

@@ -2,7 +2,6 @@
 
 use super::Txn;
 use super::clients::scan_cursors::ScanCursors;
-use crate::access::Caller;
 use crate::api::DatabaseSettings;
 use crate::kv::model::{Failure, MAX_CHANNEL_BYTES, Message, Reply, RequestLimits, TransactionLimits};
 use crate::kv::tree::Sizes;
@@ -35,6 +34,18 @@ pub struct Limits {
 }
 
 impl Limits {
+    /// A budget that bounds every kind of work. The budgets of the first attempts are derived from it.
+    pub const BOUNDED: Limits = Limits {
+        rows: 256 << 10,
+        work_bytes: 32 << 20,
+        written_bytes: 10 << 20,
+        min_row_bytes: 0,
+        reply_bytes: 64 << 20,
+        script_bytes: 64 << 20,
+        channel_bytes: MAX_CHANNEL_BYTES,
+        time_us: 500_000,
+    };
+
     /// Returns a budget that is bounded only by the size and the time that the operator has chosen.
     pub fn long(TransactionLimits { bytes, time }: TransactionLimits) -> Limits {
         Limits {
@@ -67,9 +78,6 @@ pub struct Config {
     pub small_read: Limits,
     /// The final budget for each transaction.
     pub long: Limits,
-    /// The final budgets of a [restricted](Caller::is_restricted) caller, for a write and for a read from a snapshot.
-    pub strict: Limits,
-    pub strict_read: Limits,
     /// Larger effects of a long transaction are divided into log entries of about this many bytes.
     pub part_bytes: usize,
     /// A larger reply is streamed if possible, in pieces of `piece_bytes`.
@@ -141,16 +149,6 @@ pub trait Audience: std::fmt::Debug + Send + Sync {
 
 impl Default for Config {
     fn default() -> Config {
-        let strict = Limits {
-            rows: 256 << 10,
-            work_bytes: 32 << 20,
-            written_bytes: 10 << 20,
-            min_row_bytes: 0,
-            reply_bytes: 64 << 20,
-            script_bytes: 64 << 20,
-            channel_bytes: MAX_CHANNEL_BYTES,
-            time_us: 500_000,
-        };
         let light = Limits {
             rows: 4096,
             work_bytes: 256 << 10,
@@ -159,7 +157,7 @@ impl Default for Config {
             // This bounds the time that a single instruction can take.
             script_bytes: 4 << 20,
             time_us: 10_000,
-            ..strict
+            ..Limits::BOUNDED
         };
         Config {
             max_value: crate::kv::model::MAX_VALUE_SIZE,
@@ -170,12 +168,10 @@ impl Default for Config {
                 reply_bytes: 16 << 20,
                 script_bytes: 16 << 20,
                 time_us: 100_000,
-                ..strict
+                ..Limits::BOUNDED
             },
             small_read: Limits { rows: 1024, work_bytes: 1 << 20, reply_bytes: 1 << 20, ..light },
             long: Limits::long(TransactionLimits::default()),
-            strict,
-            strict_read: Limits { work_bytes: 64 << 20, time_us: 1_500_000, ..strict },
             part_bytes: 2 << 20,
             max_unstreamed_bytes: 1 << 20,
             piece_bytes: 512 << 10,
@@ -202,18 +198,8 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Returns the final budget of a write.
-    pub fn limits_of(&self, caller: &Caller) -> Limits {
-        if caller.is_restricted() { self.strict } else { self.long }
-    }
-
-    /// Returns the final budget of a read from a snapshot.
-    pub fn read_limits_of(&self, caller: &Caller) -> Limits {
-        if caller.is_restricted() { self.strict_read } else { self.long }
-    }
-
-    pub fn request_limits_of(&self, caller: &Caller) -> RequestLimits {
-        RequestLimits::of(caller, self.max_value, self.long.written_bytes)
+    pub fn request_limits(&self) -> RequestLimits {
+        RequestLimits::new(self.max_value, self.long.written_bytes)
     }
 }
 

@@ -127,7 +127,6 @@ pub struct Txn<'a> {
     touched_migrating_slot: bool,
     /// See [`Txn::take_written_rows`].
     rows_taken: Savepoint,
-    pub has_chunked_reply: bool,
     /// Whether replies contain the bytes of chunked values instead of references to them. Scripts require this.
     pub inlines_values: bool,
     /// Whether a reply may be a [`Reply::Streamed`]. This requires that the snapshot outlives the transaction.
@@ -168,7 +167,6 @@ impl<'a> Txn<'a> {
             max_written_bytes: budget.limits().written_bytes,
             throttling: Throttling::Exempt,
             touched_migrating_slot: false,
-            has_chunked_reply: false,
             inlines_values: false,
             may_stream: false,
             grows: false,

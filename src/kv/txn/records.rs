@@ -329,8 +329,6 @@ impl Txn<'_> {
 
     /// Returns the value of a key as a reply, or nil. A chunked value is pinned instead of read.
     pub fn value_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
-        /// Each chunk is charged at least one disk block, because it requires a separate read.
-        const MIN_CHUNK_COST: u64 = 4096;
         if self.inlines_values && entry.meta().is_some_and(|meta| meta.chunks.is_some()) {
             self.charge_reply(entry.size())?;
             return self.read_value(&entry).map(Reply::Bytes);
@@ -352,11 +350,7 @@ impl Txn<'_> {
         let slot = entry.key.slot();
         let guard = Some(self.environment.applied.pins.pin(slot, layout.upload, self.counters().version)?);
         let value = ChunkedValue { slot, layout, size: meta.size, pin: Pin { guard, lease: None } };
-        // Chunks are streamed, so they take no memory. A strict budget also bounds the length of the reply, and admits
-        // only one value of any size.
-        if std::mem::replace(&mut self.has_chunked_reply, true) && self.caller().is_restricted() {
-            self.charge_reply(meta.size.max(u64::from(value.chunk_count()) * MIN_CHUNK_COST))?;
-        }
+        // Chunks are streamed, so they take no memory.
         Ok(self.describe(meta, ValueData::Chunked(value)))
     }
 

@@ -317,11 +317,7 @@ impl Update {
             return Ok(());
         }
         let database = self.owner.database();
-        caller.check_all_keys(database).map_err(|error| {
-            error.hint(
-                "other clients call these libraries too; use a token for all keys, or a database's token",
-            )
-        })?;
+        caller.check_database(database)?;
         if database.is_some_and(|database| txn.control().policy(database).dropping) {
             let detail = format!("{} is being dropped", self.owner);
             return Err(Error::new(ErrorCode::Locked, detail).outcome(ErrorOutcome::NothingWritten));
@@ -444,7 +440,7 @@ pub fn read_dump(payload: &[u8]) -> Result<BTreeMap<String, Blob>, CommandError>
 impl CopyStep {
     fn execute(&self, owner: LibraryOwner, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         if *self == CopyStep::Fetch {
-            txn.caller().check_all_keys(owner.database())?;
+            txn.caller().check_database(owner.database())?;
         } else {
             txn.caller().check_role(Role::Admin)?;
         }

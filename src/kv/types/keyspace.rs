@@ -93,8 +93,8 @@ impl KeyspaceCommand {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
-            Self::Flush { database } => caller.check_all_keys(*database),
-            Self::Clear => caller.check_all_keys(None),
+            Self::Flush { database } => caller.check_database(*database),
+            Self::Clear => caller.check_database(None),
         }?;
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
@@ -124,10 +124,10 @@ impl KeyspaceCommand {
 /// Returns the number of keys in each database, or zero if the caller may not read all of them.
 pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
     let mut counts = txn.control().with_evictions(txn.database_counts(), txn.slots());
-    if txn.caller().has_all_keys() {
+    if txn.caller().has_all_databases() {
         counts.add(0, KeyCount { expired: txn.counters().expired as i64, ..KeyCount::default() });
     }
-    counts.iter().filter(|(database, _)| txn.caller().check_all_keys(Some(*database)).is_ok()).collect()
+    counts.iter().filter(|(database, _)| txn.caller().check_database(Some(*database)).is_ok()).collect()
 }
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
@@ -216,7 +216,7 @@ fn list_entry(
 pub(super) fn can_clear(txn: &Txn<'_>, count: i64, is_every_database: bool) -> Result<bool, Failure> {
     Ok(count == txn.database_counts().total().keys
         // Clearing ends the watches on all databases, and would reveal that the others are empty.
-        && txn.caller().has_all_keys()
+        && txn.caller().has_all_databases()
         && txn.migrations().active_id().is_none()
         && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
         // An upload does not record its database, so clearing the group would also discard uploads to other

@@ -168,7 +168,7 @@ fn list(
     scan: &KeyScan,
     after: Option<Blob>,
 ) -> Result<(Vec<Reply>, Option<Blob>), Failure> {
-    let prefix = txn.caller().narrow_in(database, fixed_prefix(&scan.pattern))?;
+    let prefix = txn.caller().stored_prefix(database, fixed_prefix(&scan.pattern))?;
     if prefix.len() > MAX_KEY_LEN {
         return Ok((Vec::new(), None));
     }
@@ -236,7 +236,7 @@ fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
 
 fn size(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "DBSIZE")?;
-    txn.caller().check_all_keys(Some(database))?;
+    txn.caller().check_database(Some(database))?;
     Ok(Reply::Integer(txn.database_counts().get(database).keys))
 }
 

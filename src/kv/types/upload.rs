@@ -5,6 +5,7 @@
 //! into the value of a key.
 
 use super::ttl::Ttl;
+use crate::access::Tenant;
 use crate::api::Condition;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
@@ -21,6 +22,9 @@ use smallvec::smallvec;
 
 /// An idle upload expires after this many milliseconds of the group clock.
 pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
+
+/// The number of unfinished uploads that a tenant may have in one group.
+const MAX_UPLOADS: u64 = 4096;
 
 /// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
 /// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`].
@@ -167,9 +171,8 @@ fn put_chunk(
 }
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
-    if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > id.tenant().max_uploads() {
-        let detail = "this token has too many unfinished uploads in the group \
-                      (the limit is 1024 for tokens restricted to a prefix, and 4096 otherwise)";
+    if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > MAX_UPLOADS && id.tenant() != Tenant::STREAMED {
+        let detail = format!("this token has {MAX_UPLOADS} unfinished uploads in the group, which is the limit");
         let hint = "complete or delete some of them; an idle upload expires after an hour";
         return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
     }

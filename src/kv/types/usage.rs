@@ -95,7 +95,7 @@ impl UsageQuery {
     fn rows(&self, txn: &Txn<'_>) -> Result<Range<Vec<u8>>, Error> {
         let stored = |name: &[u8]| [&database_prefix(self.database)[..], name].concat();
         let row_after = |name: &[u8]| [&keys::record(&stored(name))[..], &[0]].concat();
-        let permitted = txn.caller().narrow_in(self.database, &self.prefix)?;
+        let permitted = txn.caller().stored_prefix(self.database, &self.prefix)?;
         let (mut from, mut to) = keys::records_with_prefix(&permitted);
         if let Some(pattern) = &self.pattern {
             let (start, end) = keys::records_with_prefix(&stored(fixed_prefix(pattern)));

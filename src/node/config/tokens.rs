@@ -1,16 +1,14 @@
 //! Token files, and new tokens.
 //!
-//! Each line is `ROLE TOKEN [PREFIX] [db=N,...] [name=NAME]`. A long alphanumeric token on its own has the `admin` role,
-//! and a line that starts with `#` is a comment. The prefix is percent-encoded and applies in each of the token's databases.
+//! Each line is `ROLE TOKEN [name=NAME]`. A long alphanumeric token on its own has the `admin` role, and a line that starts
+//! with `#` is a comment.
 
-use crate::access::{Caller, Databases, Role};
+use crate::access::{Caller, Role};
 use crate::api::{DATABASE_TOKEN_PREFIX, database_of_token};
-use crate::encoding::codec::Blob;
-use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::rpc::TokenKey;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -19,8 +17,6 @@ const MIN_TOKEN_LEN: usize = 16;
 /// Minimum length of a token on a line without a role.
 const MIN_BARE_TOKEN_LEN: usize = 32;
 
-/// Starts the field that limits a token to some databases.
-pub const DATABASES_FIELD: &str = "db=";
 /// Starts the field with the name of a token. A token without one is named after its line.
 pub const NAME_FIELD: &str = "name=";
 const MAX_NAME_LEN: usize = 63;
@@ -48,15 +44,13 @@ impl Tokens {
         let mut callers = HashMap::new();
         let mut own = None;
         let mut admin_keys = Vec::new();
-        let mut prefix_may_follow = false;
         for (number, line) in entries(text) {
-            let TokenEntry { token, role, prefix, databases, name } = parse_line(line, prefix_may_follow)
+            let TokenEntry { token, role, name } = parse_line(line)
                 .map_err(|reason| syntax_error(format!("invalid token on line {number}: {reason}")))?;
-            prefix_may_follow = role < Role::Admin && prefix.is_empty();
             own = own.filter(|(highest, _)| *highest >= role).or(Some((role, token)));
             admin_keys.extend((role == Role::Admin).then(|| TokenKey::new(token)));
             let hash = blake3::hash(token.as_bytes());
-            let caller = Caller::in_databases(role, Blob::from(prefix), databases);
+            let caller = Caller::with_role(role);
             let name = name.unwrap_or_else(|| format!("line-{number}"));
             if callers.insert(hash, (caller, name.into())).is_some() {
                 return Err(syntax_error(format!("duplicate token on line {number}")));
@@ -91,7 +85,7 @@ impl Tokens {
         let parse = |text: &str| {
             let tokens = Tokens::parse(text)?;
             let is_short =
-                |line| parse_line(line, false).is_ok_and(|entry| entry.token.len() < MIN_TOKEN_LEN);
+                |line| parse_line(line).is_ok_and(|entry| entry.token.len() < MIN_TOKEN_LEN);
             if let Some((number, _)) = entries(text).find(|(_, line)| is_short(line)) {
                 let detail = format!("line {number}: a token must have at least {MIN_TOKEN_LEN} characters");
                 return Err(
@@ -119,12 +113,6 @@ impl Tokens {
     /// Returns the permissions and the name of `token`.
     pub fn find(&self, token: &[u8]) -> Option<&(Caller, Arc<str>)> {
         self.callers.get(&blake3::hash(token))
-    }
-
-    /// Returns the databases that some token is limited to.
-    pub fn listed_databases(&self) -> BTreeSet<u8> {
-        let lists = self.callers.values().map(|(caller, _)| caller.databases());
-        lists.filter(|list| *list != Databases::ALL).flat_map(Databases::iter).collect()
     }
 }
 
@@ -160,7 +148,7 @@ pub fn parse_name(name: &str) -> Result<String, &'static str> {
 pub fn looks_like_token_file(text: &str) -> bool {
     let has_role_and_token = |line: &str| {
         line.contains(char::is_whitespace)
-            && parse_line(line, false).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
+            && parse_line(line).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
     };
     entries(text).any(|(_, line)| has_role_and_token(line) || database_of_token(line).is_some())
         || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
@@ -175,45 +163,30 @@ fn entries(text: &str) -> impl Iterator<Item = (usize, &str)> {
 struct TokenEntry<'a> {
     token: &'a str,
     role: Role,
-    prefix: Vec<u8>,
-    databases: Databases,
     name: Option<String>,
 }
 
 /// Parses one entry, rejecting anything that could be an editing mistake that turns a guessable word into a
-/// token. `prefix_may_follow` is true after a `read` or `write` entry without a prefix.
-fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'static str> {
+/// token.
+fn parse_line(line: &str) -> Result<TokenEntry<'_>, &'static str> {
     let mut fields: Vec<&str> = line.split_whitespace().collect();
     let name = fields.pop_if(|field| field.starts_with(NAME_FIELD));
     let name = name.map(|field| parse_name(&field[NAME_FIELD.len()..])).transpose()?;
     if fields.iter().any(|field| field.starts_with(NAME_FIELD)) {
         return Err("`name=` must be the last field");
     }
-    let list = fields.pop_if(|field| field.starts_with(DATABASES_FIELD));
-    if fields.iter().any(|field| field.starts_with(DATABASES_FIELD))
-        || list.is_some() && !matches!(fields[..], ["read" | "write", ..])
-    {
-        return Err("`db=` must follow a read or write token and its prefix");
-    }
-    let databases = list.map_or(Ok(Databases::ALL), |field| field[DATABASES_FIELD.len()..].parse())?;
-    let (role, token, prefix) = match fields[..] {
-        ["read" | "write" | "admin"] => return Err("expected a token after the role"),
-        [word]
-            if word.len() < MIN_BARE_TOKEN_LEN || !word.bytes().all(|byte| byte.is_ascii_alphanumeric()) =>
-        {
-            return Err("a token without a role must consist of at least 32 letters and digits");
+    let (role, token) = match fields[..] {
+        [word] if Role::parse(word).is_some() => return Err("expected a token after the role"),
+        [token] if token.len() >= MIN_BARE_TOKEN_LEN && token.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
+            (Role::Admin, token)
         }
-        [_] if prefix_may_follow => return Err("it has no role, and may be the previous line's prefix"),
-        // Padded Base64 may contain slashes, but is not a prefix.
-        ["read" | "write", word] if word.contains(['/', ':']) && !word.ends_with('=') => {
-            return Err("a field that contains `/` or `:` looks like a prefix whose token is missing");
+        [_] => return Err("a token without a role must consist of at least 32 letters and digits"),
+        [role, token] => (Role::parse(role).ok_or("the role is unknown")?, token),
+        // Ignoring a field that was meant to restrict the token would widen it.
+        _ => {
+            return Err("a token in this file cannot be limited to a prefix or to databases; \
+                        create one for a database with `catstore database token`");
         }
-        [token] | ["admin", token] => (Role::Admin, token, ""),
-        ["write", token] => (Role::Write, token, ""),
-        ["write", token, prefix] => (Role::Write, token, prefix),
-        ["read", token] => (Role::Read, token, ""),
-        ["read", token, prefix] => (Role::Read, token, prefix),
-        _ => return Err("the role is unknown, or the line has too many fields"),
     };
     if is_database_token(token.as_bytes()) {
         return Err(
@@ -223,20 +196,18 @@ fn parse_line(line: &str, prefix_may_follow: bool) -> Result<TokenEntry<'_>, &'s
     if !is_token(token) {
         return Err("a token must be printable ASCII, must not be a role name, and must not start with `#`");
     }
-    let prefix =
-        percent::decode(prefix.as_bytes()).map_err(|_| "the prefix is not correctly percent-encoded")?;
-    Ok(TokenEntry { token, role, prefix, databases, name })
+    Ok(TokenEntry { token, role, name })
 }
 
 fn is_token(word: &str) -> bool {
     word.bytes().all(|byte| byte.is_ascii_graphic())
         && !word.starts_with('#')
-        && !matches!(word, "read" | "write" | "admin")
+        && Role::parse(word).is_none()
 }
 
 fn syntax_error(detail: impl Into<String>) -> Error {
     Error::new(ErrorCode::Usage, detail)
-        .hint("each line must be `admin TOKEN`, `write TOKEN [PREFIX] [db=N,...]` or the same with `read`, and may end with `name=NAME`")
+        .hint("each line must be `ROLE TOKEN [name=NAME]`, with the role admin, write, read or monitor")
 }
 
 #[cfg(test)]
@@ -252,14 +223,11 @@ pub(in crate::node) mod tests {
     #[test]
     fn first_token_of_the_highest_role_is_used() {
         let tokens =
-            Tokens::parse("# cats\nread r a%20b/\n\n  admin first\r\nadmin second\nwrite w db=3 name=app")
+            Tokens::parse("# cats\nread r\n\n  admin first\r\nadmin second\nwrite w name=app")
                 .unwrap();
         assert_eq!(tokens.own, "first");
         assert_eq!([b"r", b"w"].map(|token| &*tokens.find(token).unwrap().1), ["line-2", "app"]);
-        assert_eq!(tokens.listed_databases(), BTreeSet::from([3]));
-        let read = tokens.authenticate(b"r").unwrap();
-        assert_eq!(read.role, Role::Read);
-        assert!(read.check_key(b"a b/c").is_ok() && read.check_key(b"a b").is_err());
+        assert_eq!(tokens.authenticate(b"r"), Some(Caller::with_role(Role::Read)));
         assert_eq!(tokens.authenticate(b"second"), Some(Caller::admin()));
         assert_eq!(tokens.authenticate(b"read"), None);
     }
@@ -268,13 +236,13 @@ pub(in crate::node) mod tests {
     fn ambiguous_lines_are_rejected_without_being_quoted() {
         for text in [
             "admin xyz db=1",
-            "read xyz db=255",
-            "read xyz db=",
+            "read xyz db=1",
+            "write xyz a/",
+            "write xyz a/ name=app",
             "read xyz name=a/b",
             "read xyz name=a db=1",
             "read name=xyz",
             "write catdb1_xyz",
-            "read db=1",
             "read db=1 xyz",
             "",
             "read",

@@ -26,8 +26,8 @@ impl<'a> DatabaseAdmin<'a> {
     }
 
     /// See [`provisioning::free_numbers`].
-    pub fn free_numbers(&self, named: &BTreeSet<u8>, group: Option<u32>) -> Vec<u8> {
-        provisioning::free_numbers(&self.master.topology(), &self.master.group_reports(), named, group)
+    pub fn free_numbers(&self, group: Option<u32>) -> Vec<u8> {
+        provisioning::free_numbers(&self.master.topology(), &self.master.group_reports(), group)
     }
 
     /// Fails if `change` is invalid, or asks for a move that cannot happen.

@@ -1,6 +1,6 @@
 //! Reports on the activity of the whole cluster. Any node collects them, without a master or a leader.
 
-use crate::access::Caller;
+use crate::access::{Caller, Role};
 use crate::activity::clients::ClientReport;
 use crate::activity::sizes::SizePoint;
 use crate::activity::{slow_log, top};
@@ -142,7 +142,7 @@ pub(in crate::node) async fn own_part(
             ReportKind::Events => {
                 // The requests of clients name their keys, and the events of the cluster name databases.
                 let is_visible = |event: &audit::Event| {
-                    viewer.has_all_keys() || event.who == audit::CLUSTER && viewer.has_all_databases()
+                    viewer.has_all_databases() && (viewer.role >= Role::Read || event.who == audit::CLUSTER)
                 };
                 serde_json::to_vec(&audit::recent().into_iter().filter(is_visible).collect::<Vec<_>>())
             }

@@ -59,8 +59,8 @@ impl AdminRequest {
             | AdminRequest::Health
             | AdminRequest::Metrics
             | AdminRequest::ListDatabases
-            | AdminRequest::History { .. }
-            | AdminRequest::VerificationStatus { .. } => Role::Read,
+            | AdminRequest::History { .. } => Role::Monitor,
+            AdminRequest::VerificationStatus { .. } => Role::Read,
             _ => Role::Admin,
         }
     }
@@ -120,9 +120,9 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`] if the caller has a prefix or may not write, or [`ErrorCode::NoQuorum`].
+    /// [`ErrorCode::Forbidden`] if the caller may not write, or [`ErrorCode::NoQuorum`].
     pub async fn set_notifications(self: &Arc<Self>, caller: &Caller, flags: NotifyFlags) -> Result<()> {
-        caller.check_role(Role::Write).and(caller.check_all_keys(caller.databases().iter().next()))?;
+        caller.check_role(Role::Write)?;
         self.check_routes()?;
         if let Err(error) = caller.check_database(None) {
             return if flags.0 & !self.view().notify_flags == 0 { Ok(()) } else { Err(error) };
@@ -337,7 +337,7 @@ async fn worker_status(
     })
 }
 
-/// Removes the examples of how database 0 is used, because a token with a prefix may read the status.
+/// Removes the examples of how database 0 is used, because a monitor token may read the status.
 fn hide_key_names(status: &mut MasterStatus) {
     for report in status.workers.iter_mut().filter_map(|worker| worker.report.as_mut()) {
         hide_examples(&mut report.whole_uses);

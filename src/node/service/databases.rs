@@ -52,7 +52,7 @@ impl Node {
         let (reported, counts) = join(ask_masters_for_list(self), counting).await;
         let view = self.view();
         let mut databases = Vec::new();
-        for number in (0..DATABASE_COUNT).filter(|number| caller.check_all_keys(Some(*number)).is_ok()) {
+        for number in caller.databases().iter() {
             let listed = reported.iter().find(|database| database.number == number);
             let mut database = listed.cloned().unwrap_or_else(|| DatabaseStatus {
                 number,
@@ -258,7 +258,7 @@ async fn create(
     if admin.master.topology().slots.ranges().is_empty() {
         return Err(node.no_workers_error());
     }
-    for number in admin.free_numbers(&node.databases_in_token_file(), database.pinned_to) {
+    for number in admin.free_numbers(database.pinned_to) {
         if !admin.master.topology().is_unclaimed(number) {
             continue;
         }

@@ -63,15 +63,13 @@ impl Topic {
 pub(super) struct TopicQuery {
     pub database: Option<DatabaseId>,
     pub topic: Topic,
-    pub prefix: Blob,
     pub filter: Option<Blob>,
     pub tenant: Tenant,
 }
 
 impl TopicQuery {
     pub(super) fn new(caller: &Caller, topic: Topic, filter: Option<Blob>) -> TopicQuery {
-        let prefix = caller.prefix().to_vec().into();
-        TopicQuery { database: caller.database_id(), topic, prefix, filter, tenant: caller.tenant() }
+        TopicQuery { database: caller.database_id(), topic, filter, tenant: caller.tenant() }
     }
 }
 
@@ -293,14 +291,14 @@ impl Hub {
     pub(super) fn count_topics(&self, viewer: &Caller) -> [usize; 3] {
         let topics = self.topics.read();
         let visible =
-            topics.iter().filter(|(database, _)| viewer.has_all_keys() || **database == viewer.database_id());
+            topics.iter().filter(|(database, _)| viewer.has_all_databases() || **database == viewer.database_id());
         Topic::ALL.map(|topic| visible.clone().map(|(_, topics)| topics[topic as usize].len()).sum())
     }
 
     /// Implements [`Push::count_subscribed_clients`].
     pub(super) fn count_clients(&self, viewer: &Caller) -> usize {
         let count = |mailboxes: &BTreeMap<SubscriberId, Arc<Mailbox>>| {
-            if viewer.has_all_keys() {
+            if viewer.has_all_databases() {
                 mailboxes.len()
             } else {
                 mailboxes.range(Recipients::of_tenant(viewer.tenant()).ids).count()
@@ -313,19 +311,19 @@ impl Hub {
     /// Returns the selected names. This is too slow for a network thread.
     pub(super) fn list(
         &self,
-        TopicQuery { database, topic, prefix, filter, .. }: &TopicQuery,
+        TopicQuery { database, topic, filter, .. }: &TopicQuery,
     ) -> Result<Vec<Blob>> {
         let mut matcher = glob::limited_to(MAX_LISTING_STEPS);
         let mut names = Vec::new();
         let mut bytes = 0;
-        let mut from = Bound::Included(prefix.clone());
+        let mut from = Bound::<Blob>::Unbounded;
         loop {
             let page: Vec<Blob> = {
                 let topics = self.topics.read();
                 let Some(topics) = topics.get(database) else { return Ok(names) };
                 let sets = &topics[*topic as usize];
                 let rest = sets.range((from, Bound::Unbounded)).map(|(name, _)| name);
-                rest.take_while(|name| name.starts_with(prefix)).take(LISTING_PAGE_LEN).cloned().collect()
+                rest.take(LISTING_PAGE_LEN).cloned().collect()
             };
             let Some(last) = page.last() else { return Ok(names) };
             from = Bound::Excluded(last.clone());
@@ -456,8 +454,8 @@ impl Subscriber {
         self.subscriptions[topic as usize].keys().cloned().collect()
     }
 
-    /// Checks that the caller may subscribe to `name`. The literal part of a pattern must begin with the caller's
-    /// prefix. Anyone may subscribe to notifications and invalidations, but receives only those of keys with that prefix.
+    /// Checks that the caller may subscribe to `name`. Anyone may subscribe to notifications and invalidations, but
+    /// receives only those of its own database.
     ///
     /// # Errors
     ///
@@ -534,11 +532,8 @@ mod tests {
     #[test]
     fn backlogs_and_patterns_are_bounded_and_released() {
         let hub = Arc::new(Hub::default());
-        let subscriber =
-            |prefix: &'static str| Subscriber::new(hub.clone(), Caller::new(Role::Read, prefix.into()));
-        let mut slow = subscriber("a");
-        let mut fast = subscriber("a/");
-        assert_eq!(fast.subscribe(Topic::Pattern, b"a*").unwrap_err().code(), ErrorCode::Forbidden);
+        let [mut slow, mut fast] =
+            [Role::Read, Role::Write].map(|role| Subscriber::new(hub.clone(), Caller::with_role(role)));
         let expensive = |number| format!("a{number}*{}", "b".repeat(200));
         assert!((0..100).any(|number| slow.subscribe(Topic::Pattern, expensive(number).as_bytes()).is_err()));
         slow.subscribe(Topic::Channel, b"a/1").unwrap();

@@ -264,13 +264,13 @@ impl Push {
         self.pubsub.links.lock().values().any(|link| link.is_delivering())
     }
 
-    /// Returns how many channels, patterns and shard channels have a subscriber on this node. A viewer that is limited to
-    /// some databases gets those that it can use. Its prefix is ignored.
+    /// Returns how many channels, patterns and shard channels have a subscriber on this node. A database's token gets
+    /// those of its database.
     pub fn count_local_topics(&self, viewer: &Caller) -> [usize; 3] {
         self.pubsub.hub.count_topics(viewer)
     }
 
-    /// Returns how many clients of this node have subscriptions. A viewer that is limited to some keys gets its tenant's.
+    /// Returns how many clients of this node have subscriptions. A database's token gets its tenant's.
     pub fn count_subscribed_clients(&self, viewer: &Caller) -> usize {
         self.pubsub.hub.count_clients(viewer)
     }

@@ -103,15 +103,14 @@ impl Push {
         Ok(self.pubsub.hub.count_subscribers(caller.database_id(), topic, channels))
     }
 
-    /// Returns the number of patterns on this node that start with the caller's prefix. Fails like [`Push::list_topics`].
+    /// Returns the number of patterns on this node that the caller may use. Fails like [`Push::list_topics`].
     pub async fn count_local_patterns(&self, caller: &Caller, timeout: Duration) -> Result<usize> {
         let listing = TopicQuery::new(caller, Topic::Pattern, None);
         let patterns = self.list_local_topics(&listing, Instant::now() + timeout).await?;
         Ok(patterns.iter().filter(|name| check_channel(caller, name).is_ok()).count())
     }
 
-    /// Returns the channels or patterns that have a subscriber on a reachable node, start with the caller's
-    /// prefix, and match `filter`.
+    /// Returns the channels or patterns that have a subscriber on a reachable node and match `filter`.
     ///
     /// # Errors
     ///

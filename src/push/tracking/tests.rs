@@ -1,5 +1,4 @@
 use super::*;
-use crate::access::Role;
 use crate::store::record::ValueType;
 
 fn key(name: &'static str) -> Key {
@@ -17,10 +16,14 @@ fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tra
 }
 
 fn change(tracking: &Tracking, name: &'static str, version: u64) {
+    change_key(tracking, key(name), version);
+}
+
+fn change_key(tracking: &Tracking, key: Key, version: u64) {
     let kind = ChangeKind::Put;
     let value_type = ValueType::String;
     let change =
-        KeyChange { kind, key: name.into(), value_type, version, size: 0, value: None, origin: None };
+        KeyChange { kind, key: key.into_blob(), value_type, version, size: 0, value: None, origin: None };
     crate::rpc::block_on(tracking.invalidate(&[&change]));
 }
 
@@ -48,8 +51,9 @@ fn only_a_change_that_the_read_has_not_seen_invalidates_in_whichever_order_they_
 #[test]
 fn broadcasts_are_limited_to_the_keys_of_the_token() {
     let tracking = Arc::default();
-    let (tracker, inbox) = client(&tracking, Caller::new(Role::Read, "own/".into()), vec![Blob::default()]);
-    ["own/a", "other/a"].into_iter().for_each(|name| change(&tracking, name, 1));
+    let (tracker, inbox) = client(&tracking, Caller::writer_of(0), vec![Blob::default()]);
+    change(&tracking, "own/a", 1);
+    change_key(&tracking, Key::new(1, "other/a".into()).unwrap(), 1);
     assert_eq!(inbox.take().0, [Invalidation::Keys(KeyList::new(vec!["own/a".into()]))]);
     drop(tracker);
     assert!(tracking.0.lock().prefixes.is_empty());

@@ -47,7 +47,7 @@ const RETRY_BACKOFF: Duration = Duration::from_millis(20);
 /// What to watch.
 #[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
-    /// The keys to watch. A prefix filter is narrowed to the keys that the caller may read.
+    /// The keys to watch.
     pub filter: Filter,
     /// A cursor in text form. If set, the watch resumes after the event with this cursor instead of starting now.
     pub since: Option<String>,
@@ -83,7 +83,7 @@ impl Push {
     ///
     /// # Errors
     ///
-    /// Returns `Forbidden` for keys outside the caller's prefix, `BadRequest` for a corrupt or forged cursor,
+    /// Returns `Forbidden` for keys of another database, `BadRequest` for a corrupt or forged cursor,
     /// `CursorExpired` if the feed cannot be continued from it, `Overloaded` if there are too many watchers, or any
     /// error that [`Router::list`](crate::router::Router::list) can return.
     pub async fn watch(
@@ -93,7 +93,10 @@ impl Push {
         timeout: Duration,
     ) -> Result<Watcher> {
         let WatchOptions { filter, since, initial, values } = options;
-        let filter = restrict(filter, caller)?;
+        if filter.exact || !filter.prefix.is_empty() {
+            Key::from_stored(filter.prefix.clone())?;
+        }
+        caller.check_key(&filter.prefix)?;
         let admission = pools::WATCHERS.reserve(caller.tenant(), 1);
         let admission =
             admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
@@ -252,15 +255,4 @@ impl Push {
         };
         reason.map_or(Ok(()), |reason| Err(reason.into_error()))
     }
-}
-
-/// Validates `filter`, and narrows it to the keys that `caller` may read.
-fn restrict(filter: Filter, caller: &Caller) -> Result<Filter> {
-    if filter.exact || !filter.prefix.is_empty() {
-        Key::from_stored(filter.prefix.clone())?;
-    }
-    if filter.exact {
-        caller.check_key(&filter.prefix)?;
-    }
-    Ok(Filter { exact: filter.exact, ..Filter::prefix(caller.narrow(&filter.prefix)?) })
 }

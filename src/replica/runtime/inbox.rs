@@ -262,13 +262,11 @@ fn reserve(used: &AtomicU64, amount: u64, limit: usize, what: &str) -> Result<()
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::access::{Caller, Role};
 
     #[test]
     fn one_tenant_cannot_fill_the_inbox_with_large_requests() {
-        let tenant = |prefix: &str| Caller::new(Role::Write, prefix.to_owned().into()).tenant();
         let mut submissions = Submissions::<crate::kv::Keyspace>::new(QueueLimits::default());
-        while submissions.reserve(tenant("a"), 1 << 20).is_ok() {}
-        assert!(submissions.reserve(tenant("b"), 1 << 20).is_ok());
+        while submissions.reserve(Tenant::WRITERS, 1 << 20).is_ok() {}
+        assert!(submissions.reserve(Tenant::READERS, 1 << 20).is_ok());
     }
 }

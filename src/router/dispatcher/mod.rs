@@ -367,9 +367,7 @@ impl Dispatcher {
 
     /// Records that `group` has failed a transaction with `error`, unless the caller may have brought that about.
     fn blame(&mut self, group: u32, error: &Error) {
-        let is_over_share = self.caller.is_restricted()
-            && matches!(error.code(), ErrorCode::Overloaded | ErrorCode::DeadlineExceeded);
-        if self.options.timeout >= MIN_FAIR_TIMEOUT && !is_over_share {
+        if self.options.timeout >= MIN_FAIR_TIMEOUT {
             self.group_failures.push((group, error.clone()));
         }
     }

@@ -239,11 +239,7 @@ impl Router {
         memory: &mut Option<Reservation>,
     ) -> Result<bool> {
         response.memory = memory.take();
-        let error = match charge_response(caller.tenant(), response, true) {
-            Ok(()) => return Ok(true),
-            Err(error) if caller.is_restricted() => return Err(error),
-            Err(error) => error,
-        };
+        let Err(error) = charge_response(caller.tenant(), response, true) else { return Ok(true) };
         let bytes: usize = std::mem::take(response).results.iter().map(result_size).sum();
         let _slow = GaugeGuard::new(&self.slow_operations);
         // A reply may be larger than any share.
@@ -309,9 +305,6 @@ impl Router {
         loop {
             if let Ok(permit) = clock::timeout_at(*deadline, &mut permit).await {
                 return Ok(permit);
-            }
-            if request.caller.is_restricted() {
-                return Err(overloaded());
             }
             *deadline = self.min_deadline().ok_or_else(overloaded)?;
         }

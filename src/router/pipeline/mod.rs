@@ -96,7 +96,7 @@ impl Router {
         transactions: Vec<Transaction>,
         options: Options,
     ) -> Pipeline<'_> {
-        let gathered_bytes = self.max_reply_bytes(caller);
+        let gathered_bytes = self.max_reply_bytes();
         let caller = caller.clone();
         let reply_target_bytes = PortionLimits::default().reply_bytes;
         Pipeline {
@@ -128,10 +128,10 @@ impl Router {
         if !transaction.is_read_only() {
             caller.check_role(Role::Write)?;
         }
-        if !caller.has_all_keys() {
+        if !caller.has_all_databases() {
             transaction.keys().try_for_each(|key| caller.check_key(key))?;
         }
-        transaction.check_limits(&self.request_limits(caller))
+        transaction.check_limits(&self.request_limits())
     }
 
     /// Performs one attempt, and charges the memory budget for its replies.

@@ -89,7 +89,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     }
     let id = call.unconditional_request_id("remove the header")?;
     let options = call.options()?;
-    let limits = call.node.router.request_limits(call.caller);
+    let limits = call.node.router.request_limits();
     let (transaction, _memory) =
         parse_body(&mut call, limits.bytes, move |body| codec::sharing(body, || load::parse(body, &limits)))
             .await?;

@@ -15,8 +15,7 @@ const MAX_LIMIT: usize = 10_000;
 
 /// Handles the request.
 pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
-    // Check the prefix before narrowing it. Otherwise, an unset shell variable would delete all keys that a
-    // prefix-scoped token can access.
+    // An unset shell variable must not delete all keys.
     let Some(prefix) = call.query.bytes("prefix").filter(|prefix| !prefix.is_empty()) else {
         return Err(bad_request("the prefix is missing or empty; nothing was deleted")
             .hint("use DELETE /kv?prefix=PREFIX, or `catstore clear --all` to delete all keys"));
@@ -25,7 +24,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         return Err(bad_request("Catstore-Request-Id is not supported when deleting by prefix")
             .hint("omit the header; a repeated request also deletes any keys written in the meantime"));
     }
-    let prefix: Blob = call.caller.narrow_in(call.database.0, &prefix)?.into();
+    let prefix: Blob = call.caller.stored_prefix(call.database.0, &prefix)?.into();
     let after: Option<Blob> = call.query.bytes("after").map(|after| call.database.stored(after).into());
     for bound in after.iter().chain([&prefix]).filter(|bound| !bound.is_empty()) {
         Key::from_stored(bound.clone())?;

@@ -237,13 +237,13 @@ pub static ENDPOINTS: &[Endpoint] = &[
             &[200, 404],
             OBJECT,
         )
-        .requires(Role::Read),
+        .requires(Role::Monitor),
     on("GET POST", "/worker/{index}", &[], Control, "open", Op::Admin(AdminOperation::WorkerStatus))
         .doc("Same as /worker, but fails unless this worker has the given index", &[200, 404], OBJECT)
-        .requires(Role::Read),
+        .requires(Role::Monitor),
     on("GET POST", "/master", &["reopen"], Control, "open", Op::Admin(AdminOperation::MasterStatus))
         .doc("Get the cluster status; reopens a closed master if the caller is an admin", &[200, 404], OBJECT)
-        .requires(Role::Read),
+        .requires(Role::Monitor),
     on("POST", "/verify/{index}", &[], Control, "other", Op::Admin(AdminOperation::StartVerification)).doc(
         "Start verifying and repairing this worker's data",
         &[200],
@@ -286,7 +286,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Get the role and the databases of the token, with their numbers of keys",
         &[200],
         OBJECT,
-    ),
+    ).requires(Role::Monitor),
     on("GET", "/slowlog", &["limit"], Read, "report", Op::SlowLog).doc(
         "Get the slowest recent requests of all nodes",
         &[200],
@@ -301,7 +301,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Get the recent elections, joins and flushes of the cluster",
         &[200],
         OBJECT,
-    ),
+    ).requires(Role::Monitor),
     on("GET", "/clients", &[], Read, "report", Op::Clients).doc(
         "Get the Redis connections of all nodes",
         &[200],
@@ -311,7 +311,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Get the sizes of the databases in the last hour",
         &[200],
         OBJECT,
-    ),
+    ).requires(Role::Monitor),
     on("GET", "/history", &["since"], Inspect, "report", Op::Admin(AdminOperation::History)).doc(
         "Get this node's request rates and latencies of the last hour",
         &[200],
@@ -326,7 +326,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "List the databases that are in use, with their settings and sizes",
         &[200],
         OBJECT,
-    ),
+    ).requires(Role::Monitor),
     on("POST", "/databases", &[], Control, "other", Op::Database(DatabaseOperation::Create)).doc(
         "Create a database, and get a URL with a new token",
         &[200, 202],
@@ -408,7 +408,8 @@ const fn on(
         length += 1;
     }
     let role = match access {
-        Read | Inspect => Role::Read,
+        Inspect => Role::Monitor,
+        Read => Role::Read,
         Write => Role::Write,
         Control => Role::Admin,
     };

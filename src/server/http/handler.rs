@@ -213,9 +213,9 @@ impl Handler {
         }
         if endpoint.modifies() || is_admin {
             match check_browser(method, headers, host) {
-                // With the read role, `/master` and `/worker` still report status but do not reopen a closed node.
-                Err(_) if (endpoint.access, endpoint.role) == (Access::Control, Role::Read) => {
-                    caller.role = Role::Read
+                // Without the admin role, `/master` and `/worker` still report status but do not reopen a closed node.
+                Err(_) if (endpoint.access, endpoint.role) == (Access::Control, Role::Monitor) => {
+                    caller.role = caller.role.min(Role::Write)
                 }
                 checked => checked?,
             }

@@ -48,8 +48,8 @@ impl Commands for Observed<'_> {
             .into_iter()
             .chain(subject.as_deref());
         let audience = match request.extensions().get() {
-            Some(BodyKey(key)) => Audience::new(caller, Some(&key[..]), false),
-            None => Audience::new(caller, name.map(|name| database.stored(name)).as_deref(), true),
+            Some(BodyKey(key)) => Audience::new(caller, Some(&key[..])),
+            None => Audience::new(caller, name.map(|name| database.stored(name)).as_deref()),
         };
         Summary {
             audience,

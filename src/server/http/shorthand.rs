@@ -79,7 +79,7 @@ pub async fn delete(call: Call<'_>) -> Result<HttpResponse> {
 
 /// `/clear/GROUP`: removes every key of a group.
 pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
-    call.caller.check_all_keys(None)?;
+    call.caller.check_database(None)?;
     let group = call.index()?;
     let id = call.unconditional_request_id("remove the headers; clearing a group is unconditional")?;
     check_group(call.node, group)?;

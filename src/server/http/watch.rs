@@ -144,9 +144,9 @@ impl Sender {
             }
             self.encoded = self.encode_slice().await?;
         }
-        // A token's prefix and databases can change while the token remains valid.
+        // A token's role can change while the token remains valid.
         let current = self.connection.with_token(|token| self.node.authenticate(token));
-        if current.is_none_or(|current| !current.has_same_keys(&self.caller)) {
+        if current.is_none_or(|current| !current.covers(&self.caller)) {
             return Ok(None);
         }
         Ok(Some(match self.encoded.len() {

@@ -36,9 +36,8 @@ impl Export {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Forbidden`] if the caller has a prefix, and [`ErrorCode::Overloaded`] if too many are in progress.
+    /// [`ErrorCode::Overloaded`] if too many are in progress.
     pub(super) fn start(node: &Arc<Node>, caller: &Caller, only_functions: bool) -> Result<Export> {
-        caller.check_all_keys(caller.databases().iter().next())?;
         node.check_routes()?;
         node.check_restored()?;
         let permit = pools::RDB_DOWNLOADS.reserve(caller.tenant(), 1)?;

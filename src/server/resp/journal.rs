@@ -165,7 +165,7 @@ pub(super) fn record_rejection(session: &Session, arguments: &[Bytes], error: &C
         let command = name.unwrap_or("(unknown)").to_owned();
         let database = session.database;
         let key = spec.and_then(|spec| first_key(spec, database, arguments));
-        let audience = Audience::new(caller, key.as_deref(), false);
+        let audience = Audience::new(caller, key.as_deref());
         let arguments = vec![command.clone().into()];
         let summary = Summary { audience, client: sender(session), command, database, arguments };
         activity.slow_log.add_failure(
@@ -199,9 +199,9 @@ impl Commands for Pending<'_> {
         let audience = if request.call.spec.is_exec() {
             // A transaction is known by the key of its first command.
             let first = (0..index).rev().take_while(|index| self.lines[*index].call.is_queued).last();
-            self.request(first.unwrap_or(index)).audience(self.caller, false)
+            self.request(first.unwrap_or(index)).audience(self.caller)
         } else {
-            request.audience(self.caller, true)
+            request.audience(self.caller)
         };
         Summary {
             audience,
@@ -241,18 +241,11 @@ impl Received<'_> {
         parse(&self.session.args(self.arguments).in_database(self.call.database)).ok()
     }
 
-    fn audience(&self, sender: &Caller, is_whole: bool) -> Audience {
-        let Some(command) = self.parse() else {
-            return Audience::new(
-                sender,
-                first_key(self.call.spec, self.call.database, self.arguments).as_deref(),
-                false,
-            );
-        };
-        // Scripts and the patterns of `SORT` name further keys.
-        let is_confined =
-            is_whole && !matches!(command, Command::Script(_) | Command::Key(KeyCommand::Sort(_)));
-        Audience::new(sender, command.keys().into_iter().map(|key| &key[..]), is_confined)
+    fn audience(&self, sender: &Caller) -> Audience {
+        match self.parse() {
+            Some(command) => Audience::new(sender, command.keys().into_iter().map(|key| &key[..])),
+            None => Audience::new(sender, first_key(self.call.spec, self.call.database, self.arguments).as_deref()),
+        }
     }
 
     fn without_secrets(&self) -> impl Iterator<Item = &[u8]> {
@@ -307,6 +300,6 @@ pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) 
         };
         room = rest;
     }
-    let audience = request.audience(caller, true);
+    let audience = request.audience(caller);
     session.node.push.feed_monitors(line, |viewer| audience.includes(viewer));
 }

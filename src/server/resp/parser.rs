@@ -20,8 +20,6 @@ pub const MAX_RETAINED_ARGUMENTS: usize = 64;
 const MAX_LINE_BYTES: usize = 64 << 10;
 /// Maximum number and length of arguments before the client has authenticated.
 const ANONYMOUS_LIMITS: (i64, i64) = (10, 16 << 10);
-/// The same for a token with a prefix.
-const STRICT_LIMITS: (i64, i64) = (1 << 17, 64 << 20);
 
 /// The arguments of a request, starting with the command name.
 pub type Arguments = Vec<Bytes>;
@@ -29,8 +27,6 @@ pub type Arguments = Vec<Bytes>;
 /// Buffers input until it forms complete requests.
 #[derive(Debug, Default)]
 pub struct Parser {
-    /// Whether the client's token has a prefix.
-    pub is_restricted: bool,
     /// Whether the connection is [offloaded](crate::limits::offload). If not, parsing stops before a large request.
     pub is_offloaded: bool,
     /// Whether the current request has more than [`MAX_INLINE_ARGUMENTS`].
@@ -64,11 +60,8 @@ impl Parser {
     ///
     /// The reply to a protocol error. The connection must then be closed.
     pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, CommandError> {
-        let (max_arguments, max_length) = match (anonymous, self.is_restricted) {
-            (true, _) => ANONYMOUS_LIMITS,
-            (false, true) => STRICT_LIMITS,
-            (false, false) => (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64),
-        };
+        let (max_arguments, max_length) =
+            if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64) };
         loop {
             if self.missing == 0 {
                 match self.buffer.first() {
@@ -348,11 +341,6 @@ mod tests {
         assert_eq!((parser.next(false, &mut arguments), parser.is_large), (Ok(false), true));
         parser.is_offloaded = true;
         assert_eq!((parser.next(false, &mut arguments), arguments.len()), (Ok(true), 200_000));
-
-        let mut parser = Parser { is_restricted: true, ..Parser::new(request.as_bytes().into()) };
-        assert!(
-            parser.next(false, &mut arguments).unwrap_err().text().contains("the limit is 131072 arguments")
-        );
     }
 
     proptest! {

@@ -159,7 +159,7 @@ impl TransactionState {
         let caller = session.caller()?;
         let args = || session.args(arguments).in_database(self.call(session, spec).database);
         if let Handler::Data(parse) = spec.handler
-            && !caller.has_all_keys()
+            && !caller.has_all_databases()
             && let Ok(command) = parse(&args())
         {
             command
@@ -180,7 +180,7 @@ impl TransactionState {
         let Some(queue) = self.queue.as_mut().filter(|queue| !queue.rejected) else { return Ok(()) };
         queue.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
         queue.arguments += arguments.len();
-        let limits = session.node.router.request_limits(caller);
+        let limits = session.node.router.request_limits();
         if queue.bytes > limits.bytes {
             return Err(from_error(&limits.too_many_bytes()));
         }
@@ -328,7 +328,7 @@ impl TransactionState {
             return Ok(());
         }
         let bytes: usize = keys.iter().map(|key| key.len()).sum();
-        let limits = session.node.router.request_limits(session.caller()?);
+        let limits = session.node.router.request_limits();
         if self.watched.len() + keys.len() > limits.keys {
             return Err(from_error(&limits.too_many_keys()));
         }
@@ -398,7 +398,7 @@ async fn execute_queued(
     let mut deferred = None;
     let mut turn_started = Instant::now();
     let mut scripts = BTreeSet::new();
-    let limits = session.node.router.request_limits(caller_of(session)?);
+    let limits = session.node.router.request_limits();
     let mut memory = pools::REPLIES.empty(session.tenant());
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {

@@ -93,9 +93,7 @@ impl Transport {
     /// Sets the caller whose limits apply from now on.
     pub(super) fn set_caller(&mut self, caller: Option<&Caller>) {
         let tenant = caller.map_or(Tenant::ADMIN, Caller::tenant);
-        self.parser.is_restricted = caller.is_some_and(Caller::is_restricted);
-        self.may_overdraw =
-            !self.parser.is_restricted && caller.is_some_and(|caller| caller.role != Role::Read);
+        self.may_overdraw = caller.is_some_and(|caller| caller.role >= Role::Write);
         if std::mem::replace(&mut self.tenant, tenant) != tenant {
             self.input_memory = None;
             self.overdraft = None;

@@ -532,8 +532,7 @@ fn weight(item: &Item, key: &[u8]) -> usize {
     item.size() + elements * ELEMENT_WEIGHT + commands * key.len()
 }
 
-/// Returns an unused key in the same slot and database as `key`. It starts with `key`, so that a token
-/// restricted to a key prefix is allowed to write it.
+/// Returns an unused key in the same slot and database as `key`. It starts with `key`.
 fn staging_key(key: &[u8]) -> Vec<u8> {
     let prefix = staging_prefix(key);
     let target = slot(key);

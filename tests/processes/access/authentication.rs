@@ -16,7 +16,8 @@ fn stray_word_in_the_token_file_is_not_a_token() {
         "photos/",
         "customers/acme/production/europe-west-1/",
         "customer-acme-production-europe-west-1",
-        "read reader\nfedcba9876543210fedcba9876543210",
+        "write fedcba9876543210fedcba9876543210 photos/",
+        "read fedcba9876543210fedcba9876543210 db=1",
         "write",
         "write photos/",
         "read session:",
@@ -27,7 +28,7 @@ fn stray_word_in_the_token_file_is_not_a_token() {
     ] {
         fs::write(&path, format!("{ADMIN}\n{stray}\n")).unwrap();
         let error = env.node_spec("server", free_port(), &args).expect_failure().stderr;
-        assert!(error.contains(&format!("line {}", 1 + stray.lines().count())), "{stray}: {error}");
+        assert!(error.contains("line 2"), "{stray}: {error}");
     }
 
     fs::write(&path, format!("{ADMIN}\n")).unwrap();

@@ -4,29 +4,29 @@
 //! independently. A new endpoint or command therefore fails these tests until it is classified.
 
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::{Cluster, Node, Reply, TestEnv, listed_keys, wait_until};
+use catstore_harness::tenants::{
+    ADMIN, DATABASE_WRITER, MONITOR, READER, TENANT_READER, TENANT_WRITER, TenantCluster, Token, WRITER,
+};
+use catstore_harness::{Node, Reply, Session, listed_keys, wait_until};
 
-/// Each token, the rank of its role (read, write, admin), and whether it covers all keys.
-const TOKENS: [(&str, usize, bool); 5] =
-    [("r-app", 0, false), ("r", 0, true), ("w-app", 1, false), ("w", 1, true), ("a", 2, true)];
-/// The tokens are padded to the minimum length.
-const TOKEN_FILE: &str = "read r-app----------- app/\nread r---------------\nwrite w-app----------- app/\n\
-    write w---------------\nadmin a---------------\n";
+/// Each token, the rank of its role (monitor, read, write, admin), and whether it covers all databases.
+const TOKENS: [(Token, usize, bool); 6] = [
+    (MONITOR, 0, true),
+    (TENANT_READER, 1, false),
+    (READER, 1, true),
+    (TENANT_WRITER, 2, false),
+    (WRITER, 2, true),
+    (ADMIN, 3, true),
+];
+const WRONG: Token = Token { secret: "wrong", role: "admin" };
 
-fn start_cluster() -> Cluster {
-    let env = TestEnv::new();
-    std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
-    std::fs::write(env.path("cwd/x"), "x").unwrap();
-    Cluster::of(env.server(&["--token-file", "tokens", "--no-rebalance"]), env)
+fn request_as(node: &Node, token: Token, method: &str, path: &str, body: &str) -> Reply {
+    token.request(&mut Session::new(node.port), method, path, &[], Some(body.as_bytes()))
 }
 
-fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &str) -> Reply {
-    node.request(method, path, &[("Authorization", &format!("Bearer {token:-<16}"))], Some(body.as_bytes()))
-}
-
-fn log_in(node: &Node, token: &str) -> Redis {
+fn log_in(node: &Node, token: Token) -> Redis {
     let mut redis = Redis::connect(node.port).unwrap();
-    redis.query(&format!("AUTH {token:-<16}")).unwrap();
+    redis.call(&["AUTH", token.secret]);
     redis
 }
 
@@ -37,10 +37,11 @@ fn fails_with(redis: &mut Redis, command: &str, prefix: &str) -> bool {
 #[test]
 #[ignore = "make test-all"]
 fn every_http_endpoint_enforces_its_role() {
-    let cluster = start_cluster();
-    let server = &cluster.server;
+    let cluster = TenantCluster::start(1);
+    std::fs::write(cluster.env.path("cwd/x"), "x").unwrap();
+    let server = &cluster.servers[0];
     let gateway = cluster.gateway();
-    let document = request_as(gateway, "r", "GET", "/openapi.json", "").assert_status(200).json();
+    let document = request_as(gateway, READER, "GET", "/openapi.json", "").assert_status(200).json();
     let mut endpoints = Vec::new();
     for (path, methods) in document["paths"].as_object().expect("paths") {
         endpoints.extend(
@@ -59,52 +60,55 @@ fn every_http_endpoint_enforces_its_role() {
     endpoints.sort_by_key(|(_, path)| path.starts_with("/close"));
     for (method, template) in endpoints {
         let name = template.split('/').nth(1).expect("a path");
-        let (required_rank, has_key) = match (name, &method[..]) {
+        let (required_rank, needs_all_databases) = match (name, &method[..]) {
             // These endpoints do not require a token; see `health_checks.rs`.
             ("livez" | "readyz", _) => continue,
-            ("" | "cluster" | "health" | "metrics" | "openapi.json" | "master" | "worker", _) => (0, false),
-            // These apply the token's limits to each command or entry; see `database_tokens.rs`.
-            (
-                "command" | "session" | "sizes" | "slowlog" | "top" | "clients" | "history" | "events" | "ui",
-                _,
-            ) => (0, false),
-            ("kv" | "get", "GET" | "HEAD") => (0, true),
+            ("metrics" | "master" | "worker" | "history", _) => (0, true),
+            ("" | "cluster" | "health" | "openapi.json" | "session" | "sizes" | "events" | "ui", _) => (0, false),
             ("databases", "GET") if template == "/databases" => (0, false),
-            ("watch" | "usage", "GET") => (0, true),
-            ("kv" | "put" | "delete" | "batch" | "clear", _) => (1, true),
-            ("put_file" | "close" | "verify" | "admin" | "databases" | "tokens", _) => (2, false),
+            // These apply the token's limits to each command or entry; see `database_tokens.rs`.
+            ("command" | "slowlog" | "top" | "clients", _) => (1, false),
+            ("kv" | "get" | "watch" | "usage", "GET" | "HEAD") => (1, false),
+            ("kv" | "put" | "delete" | "batch", _) => (2, false),
+            ("clear", _) => (2, true),
+            ("put_file" | "close" | "verify" | "admin" | "databases" | "tokens", _) => (3, true),
             _ => panic!("no expected role for {method} {template}"),
         };
-        for (node, key) in [server, gateway].into_iter().flat_map(|node| [(node, "app/k"), (node, "other")]) {
+        let has_key = ["kv", "get", "watch", "usage", "put", "delete", "batch"].contains(&name);
+        for (node, database) in [(server, 0), (server, 1), (gateway, 0), (gateway, 1)] {
+            let key = "k";
             let path = match template {
                 "/kv" => "/kv?prefix={key}",
                 "/watch" => "/watch?prefix={key}",
                 "/usage" => "/usage?prefix={key}",
                 template => template,
             };
-            let path = path.replace("{key}", &key.replace('/', "%2F")).replace("{index}", "0");
-            let path = path
+            let path = path.replace("{key}", key).replace("{index}", "0");
+            let mut path = path
                 .replace("{value}", "x")
                 .replace("{path}", "x")
                 .replace("{id}", "1")
                 .replace("{database}", "absent")
                 .replace("{name}", "x")
                 .replace("{file}", "x");
+            if has_key {
+                path += &format!("{}db={database}", if path.contains('?') { '&' } else { '?' });
+            }
             let body = format!(r#"{{"ops":[{{"op":"delete","key":"{key}"}}]}}"#);
             node.request(&method, &path, &[], None).assert_status(401);
-            request_as(node, "wrong", &method, &path, &body).assert_status(401);
+            request_as(node, WRONG, &method, &path, &body).assert_status(401);
             for (token, rank, is_unrestricted) in TOKENS {
                 let is_allowed = rank >= required_rank
-                    && (is_unrestricted || !has_key || key == "app/k" && name != "clear");
+                    && (is_unrestricted || !needs_all_databases && (!has_key || database == 0));
                 let status = request_as(node, token, &method, &path, &body).status;
-                assert!(status != 401 && (status != 403) == is_allowed, "{token}: {method} {path}: {status}");
+                assert!(status != 401 && (status != 403) == is_allowed, "{token:?}: {method} {path}: {status}");
             }
         }
     }
     // Both nodes are closed by now. Only an admin may reopen one, even if the request is relayed.
-    let relayed = [("Authorization", "Bearer w---------------"), ("Catstore-Node", &server.address())];
+    let relayed = [("Authorization", &WRITER.bearer()[..]), ("Catstore-Node", &server.address())];
     assert_eq!(gateway.request("GET", "/worker", &relayed, None).json()["state"], "closed");
-    assert_eq!(request_as(server, "a", "GET", "/worker", "").json()["state"], "open");
+    assert_eq!(request_as(server, ADMIN, "GET", "/worker", "").json()["state"], "open");
 }
 
 /// Comma-separated commands, in which `K` stands for a key.
@@ -159,34 +163,26 @@ const LUA: &str =
 #[test]
 #[ignore = "make test-all"]
 fn every_redis_command_enforces_its_role() {
-    let cluster = start_cluster();
+    let cluster = TenantCluster::start(1);
     let node = cluster.gateway();
-    let Ok(Value::Array(mut names)) = log_in(node, "r").query("COMMAND LIST") else {
+    let Ok(Value::Array(mut names)) = log_in(node, READER).query("COMMAND LIST") else {
         panic!("COMMAND LIST failed")
     };
     // Each token has its own script cache.
     let loaded = TOKENS.map(|(token, ..)| log_in(node, token).query(&format!("SCRIPT LOAD {LUA}")));
-    let [Ok(Value::Bulk(sha)), ..] = loaded else { panic!("SCRIPT LOAD failed") };
+    let [.., Ok(Value::Bulk(sha))] = loaded else { panic!("SCRIPT LOAD failed") };
     for (required_rank, line) in
-        READ_COMMANDS.split(',').map(|line| (0, line)).chain(WRITE_COMMANDS.split(',').map(|line| (1, line)))
+        READ_COMMANDS.split(',').map(|line| (1, line)).chain(WRITE_COMMANDS.split(',').map(|line| (2, line)))
     {
         names.retain(|name| *name != Value::Bulk(line.split(' ').next().expect("a name").into()));
-        for key in ["app/k", "other"] {
-            let command =
-                line.replace('K', key).replace("LUA", LUA).replace("SHA", &String::from_utf8_lossy(&sha));
-            let is_outside = command.contains("other")
-                || line.starts_with("flush")
-                || line == "function flush"
-                || line == "dbsize";
-            assert!(fails_with(&mut log_in(node, "wrong"), &command, "NOAUTH"), "{command}");
-            for (token, rank, is_unrestricted) in TOKENS {
-                let is_allowed = rank >= required_rank && (is_unrestricted || !is_outside);
-                assert_eq!(
-                    fails_with(&mut log_in(node, token), &command, "NOPERM"),
-                    !is_allowed,
-                    "{token}: {command}"
-                );
-            }
+        let command = line.replace('K', "k").replace("LUA", LUA).replace("SHA", &String::from_utf8_lossy(&sha));
+        let required_rank = if ["hello 2", "info", "ping"].contains(&line) { 0 } else { required_rank };
+        let is_outside = ["select 1", "copy app/a K db 2", "move K 1"].contains(&line);
+        assert!(fails_with(&mut log_in(node, WRONG), &command, "NOAUTH"), "{command}");
+        for (token, rank, is_unrestricted) in TOKENS {
+            let is_allowed = rank >= required_rank && (is_unrestricted || !is_outside);
+            let is_refused = fails_with(&mut log_in(node, token), &command, "NOPERM");
+            assert_eq!(is_refused, !is_allowed, "{token:?}: {command}");
         }
     }
     assert_eq!(
@@ -197,39 +193,38 @@ fn every_redis_command_enforces_its_role() {
 }
 
 #[test]
-fn prefix_token_is_confined_to_its_keys_until_revoked() {
-    let Cluster { server, env, .. } = &start_cluster();
-    let line = env.run(&["token", "tokens", "--role", "write", "--for", "new/"]).assert_exit(0).text();
-    let token = line.split(' ').nth(1).expect("a token");
-    wait_until("the new token is accepted", || {
-        (request_as(server, token, "PUT", "/kv/new/1", "x").status == 201).then_some(())
-    });
-    for key in ["/kv/a", "/kv/z"] {
-        request_as(server, "w", "PUT", key, "x").assert_status(201);
-    }
-    log_in(server, token).pipeline(&["REPLCONF capa eof rdb-only 1", "SYNC"])[1].assert_error("NOPERM");
-    for path in ["/kv", "/kv?prefix=n", "/kv?after=0", "/kv?consistency=stale"] {
-        assert_eq!(listed_keys(&request_as(server, token, "GET", path, "").json()), ["new/1"]);
-    }
-    let mut connection = log_in(server, token);
-    connection.query("MULTI").and_then(|_| connection.query("DEL new/1")).unwrap();
-    assert!(
-        fails_with(&mut connection, "DEL a", "NOPERM") && fails_with(&mut connection, "EXEC", "EXECABORT")
-    );
-    // Switching tokens inside a transaction must not combine one token's role with the other's keys.
-    let mut switched = log_in(server, token);
-    ["MULTI", "DEL new/1", "FLUSHALL", "AUTH r---------------"]
-        .iter()
-        .for_each(|line| drop(switched.query(line)));
-    assert!(fails_with(&mut switched, "EXEC", "NOPERM"));
-    assert_eq!(connection.query("KEYS *").unwrap(), Value::Array(vec![Value::Bulk("new/1".into())]));
+fn switching_tokens_in_a_transaction_does_not_combine_their_permissions() {
+    let cluster = TenantCluster::start(1);
+    let server = &cluster.servers[0];
+    let mut connection = log_in(server, DATABASE_WRITER);
+    connection.pipeline(&["SET own 1", "MULTI", "DEL own"]);
+    assert!(fails_with(&mut connection, "MOVE own 2", "NOPERM"));
+    assert!(fails_with(&mut connection, "EXEC", "EXECABORT"));
+    connection.pipeline(&["MULTI", "DEL own", "FLUSHALL", &format!("AUTH {}", READER.secret)]);
+    assert!(fails_with(&mut connection, "EXEC", "NOPERM"));
+    assert_eq!(listed_keys(&DATABASE_WRITER.get(server, "/kv").json()), ["own"]);
+}
 
+#[test]
+fn monitor_token_reads_the_status_and_no_key_until_it_is_revoked() {
+    let cluster = TenantCluster::start(1);
+    let (server, env) = (&cluster.servers[0], &cluster.env);
+    let old_file = std::fs::read(env.path("cwd/tokens")).unwrap();
+    env.run(&["token", "tokens", "--role", "monitor", "--output", "new.token"]).assert_exit(0);
+    let run = |command: &[&str]| env.run_at(server, &[command, &["--token-file", "new.token"]].concat());
+    wait_until("the new token is accepted", || (run(&["status"]).code == 0).then_some(()));
+    WRITER.put(server, "/kv/secret", b"x").assert_status(201);
+    assert!(run(&["database", "list"]).assert_exit(0).text().contains("KEYS"));
+    assert!(run(&["get", "secret"]).stderr.contains("requires the read role"));
+
+    let line = std::fs::read_to_string(env.path("cwd/new.token")).unwrap();
+    let mut connection = Redis::connect(server.port).unwrap();
+    connection.call(&["AUTH", line.split_whitespace().nth(1).unwrap()]);
     std::fs::write(env.path("cwd/tokens"), "raed oops").unwrap();
     server.wait_for_log("invalid token on line 1");
-    request_as(server, token, "GET", "/kv/new/1", "").assert_status(200);
-    server.get("/kv/new/1").assert_status(401);
-    std::fs::write(env.path("cwd/tokens"), TOKEN_FILE).unwrap();
+    assert!(connection.query("INFO keyspace").unwrap().text().contains("db0:keys=1"));
+    std::fs::write(env.path("cwd/tokens"), old_file).unwrap();
     wait_until("the revoked token's connection is rejected", || {
-        fails_with(&mut connection, "GET new/1", "NOAUTH").then_some(())
+        fails_with(&mut connection, "INFO", "NOAUTH").then_some(())
     });
 }

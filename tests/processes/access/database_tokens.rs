@@ -13,30 +13,14 @@ fn other_databases_are_out_of_reach() {
     owner.pipeline(&FILL_OTHERS);
     for node in cluster.nodes() {
         let mut redis = DATABASE_WRITER.connect(node);
+        // The connection starts in its own database, and a failed `SELECT` leaves it there.
         let mut attempt = |commands: &[&str]| {
             for (command, reply) in commands.iter().zip(redis.pipeline(commands)) {
-                let allowed = ["SELECT 1", "SET own 1", "FLUSHDB ASYNC"].contains(command);
+                let allowed = ["SELECT 1", "SET own 1", "FLUSHALL", "FLUSHDB ASYNC"].contains(command);
                 assert!(reply.text().contains(if allowed { "OK" } else { "NOPERM" }), "{command}: {reply:?}");
             }
         };
-        attempt(&[
-            "GET hidden",
-            "DEL hidden",
-            "WATCH hidden",
-            "BLPOP hidden 1",
-            "FLUSHDB",
-            "KEYS *",
-            "SCAN 0",
-        ]);
-        attempt(&[
-            "DBSIZE",
-            "RANDOMKEY",
-            "SELECT 2",
-            "SELECT 1",
-            "SET own 1",
-            "MOVE own 2",
-            "COPY own own DB 0",
-        ]);
+        attempt(&["SELECT 0", "SELECT 2", "SELECT 1", "SET own 1", "MOVE own 2", "COPY own own DB 0"]);
         attempt(&["EVAL redis.call('select',2);return(redis.call('get','hidden')) 0"]);
         attempt(&[
             "EVAL redis.call('select',0);return(redis.call('keys','*')) 0",
@@ -47,14 +31,12 @@ fn other_databases_are_out_of_reach() {
         let request = |method, path: &str, body: Option<&str>| {
             DATABASE_WRITER.request(&mut Session::new(node.port), method, path, &[], body.map(str::as_bytes))
         };
-        for path in
-            ["/kv/hidden?db=2", "/kv/hidden", "/kv/%FF%DB%02hidden", "/kv?prefix=h", "/kv?prefix=%FF%DB%02"]
-        {
+        for path in ["/kv/hidden?db=2", "/kv/hidden?db=0", "/kv/%FF%DB%02hidden?db=0", "/kv?prefix=h&db=0"] {
             request("GET", path, None).assert_status(403);
             request("DELETE", path, None).assert_status(403);
         }
         for path in
-            ["/watch", "/watch?db=2", "/watch?prefix=%FF%DB", "/clear/0", "/metrics", "/master", "/worker"]
+            ["/watch?db=0", "/watch?db=2", "/watch?db=0&prefix=%FF%DB", "/clear/0", "/metrics", "/master", "/worker"]
         {
             request("GET", path, None).assert_status(403);
         }
@@ -110,10 +92,12 @@ fn tools_show_only_what_the_token_may_read_and_no_password() {
             redis.query(command).unwrap();
             redis
         });
+        let mut own = DATABASE_WRITER.connect(node);
         let mut other = WRITER.connect(node);
         other.call(&["HELLO", "2", "AUTH", "default", WRITER.secret, "SETNAME", "hidden"]);
         wait_until("both keys are sampled", || {
-            for command in FILL_OTHERS.iter().chain(&["SELECT 1", "SET own 1"]) {
+            for command in FILL_OTHERS {
+                own.query("SET own 1").unwrap();
                 other.query(command).unwrap();
                 other.query("CLIENT SETNAME other").unwrap();
             }

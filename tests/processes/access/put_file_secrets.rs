@@ -9,7 +9,7 @@ fn keys_tokens_and_data_directories_are_not_readable() {
     let env = TestEnv::new();
     let path = |name: &str| env.path("cwd").join(name);
     env.run(&["token", "--tls", "cat"]).assert_exit(0);
-    let client = env.run(&["token", "--role", "read", "--for", "a/"]).assert_exit(0).text();
+    let client = env.run(&["token", "--role", "read"]).assert_exit(0).text();
     fs::write(path("client.txt"), client).unwrap();
     env.run(&["token", "other-cluster"]).assert_exit(0);
     fs::write(path("tokens"), "admin secret-0123456789").unwrap();

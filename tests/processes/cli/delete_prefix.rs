@@ -3,7 +3,7 @@
 use catstore_client::Client;
 use catstore_client::error::ErrorCode;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::tenants::{ADMIN, PREFIX_WRITER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, DATABASE_WRITER, TenantCluster};
 use catstore_harness::{Cluster, Node, Reply, Session, TestEnv, fill, listed_keys, slot_counts, wait_until};
 use serde_json::json;
 
@@ -47,17 +47,17 @@ fn only_matching_keys_are_deleted_across_all_groups_and_types() {
 }
 
 #[test]
-fn prefix_token_deletes_only_its_own_keys() {
+fn database_token_deletes_only_its_own_keys() {
     let cluster = TenantCluster::start(1);
     let gateway = cluster.gateway();
-    for key in ["t", "t/1", "t0"] {
+    for key in ["t", "t/1?db=1", "t0?db=2"] {
         ADMIN.put(gateway, &format!("/kv/{key}"), b"x").assert_status(201);
     }
-    let delete = |path| PREFIX_WRITER.request(&mut Session::new(gateway.port), "DELETE", path, &[], None);
+    let delete = |path| DATABASE_WRITER.request(&mut Session::new(gateway.port), "DELETE", path, &[], None);
     delete("/kv?prefix=").assert_problem(400, "bad_request");
-    delete("/kv?prefix=t0").assert_problem(403, "forbidden");
+    delete("/kv?prefix=t&db=2").assert_problem(403, "forbidden");
     assert_eq!(delete("/kv?prefix=t").assert_status(200).json(), json!({"deleted": 1}));
-    assert_eq!(listed_keys(&ADMIN.get(gateway, "/kv").json()), ["t", "t0"]);
+    assert_eq!(listed_keys(&ADMIN.get(gateway, "/kv").json()), ["t"]);
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use catstore_client::api::{JsonBytes, KeyType, LARGEST_KEYS, Usage, UsageEntry, UsagePage};
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::tenants::{ADMIN, PREFIX_WRITER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, DATABASE_WRITER, TenantCluster};
 use catstore_harness::{Node, TestEnv, slot_counts, wait_until};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -118,14 +118,14 @@ fn every_key_is_counted_once_while_a_group_is_added() {
 }
 
 #[test]
-fn prefix_token_counts_only_its_own_keys() {
+fn database_token_counts_only_its_own_keys() {
     let cluster = TenantCluster::start(1);
     let gateway = cluster.gateway();
-    for key in ["t", "t/1", "u/1"] {
+    for key in ["t", "t/1?db=1", "u/1"] {
         ADMIN.put(gateway, &format!("/kv/{key}"), b"x").assert_status(201);
     }
-    let page = PREFIX_WRITER.get(gateway, "/usage?keys=true").json();
+    let page = DATABASE_WRITER.get(gateway, "/usage?keys=true").json();
     assert!(page["keys"] == 1 && page["entries"][0]["name"] == "t/", "{page}");
-    assert_eq!(PREFIX_WRITER.get(gateway, "/usage?pattern=u*").json()["keys"], 0);
-    PREFIX_WRITER.get(gateway, "/usage?prefix=u").assert_problem(403, "forbidden");
+    assert_eq!(DATABASE_WRITER.get(gateway, "/usage?pattern=u*").json()["keys"], 0);
+    DATABASE_WRITER.get(gateway, "/usage?db=0").assert_problem(403, "forbidden");
 }

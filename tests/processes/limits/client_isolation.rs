@@ -2,7 +2,7 @@
 
 use catstore_harness::http_client::{connect, encode_request};
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, READER, TenantCluster, Token, WRITER};
 use catstore_harness::{Cluster, Node, NodeSpec, anon_rss_bytes, counter, peak_rss_bytes, wait_until};
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -203,7 +203,7 @@ fn revoked_token_loses_its_permits_and_connections() {
     let worker = &cluster.servers[0];
     let mut valid = log_in(worker, BYSTANDER).unwrap();
     let revoked = take_all_permits(worker, READER);
-    let tokens = format!("admin {}\nwrite {} b/\n", ADMIN.secret, BYSTANDER.secret);
+    let tokens = format!("admin {}\n", ADMIN.secret);
     std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
     wait_until("the permits are free", || (take_all_permits(worker, ADMIN).len() > 60).then_some(()));
     for mut redis in revoked {
@@ -216,8 +216,8 @@ fn revoked_token_loses_its_permits_and_connections() {
 fn a_changed_token_applies_to_clients_that_are_blocked_or_not_reading() {
     let cluster = TenantCluster::start(1);
     let worker = &cluster.servers[0];
-    BYSTANDER.put(worker, "/kv/b/large", &vec![b'x'; MIB / 2]).assert_status(201);
-    let [mut stalled, mut blocked] = [(); 2].map(|()| log_in(worker, BYSTANDER).unwrap());
+    WRITER.put(worker, "/kv/b/large", &vec![b'x'; MIB / 2]).assert_status(201);
+    let [mut stalled, mut blocked] = [(); 2].map(|()| log_in(worker, WRITER).unwrap());
     let reads = encode_command(&["GET", "b/large"]).repeat(100);
     stalled
         .send(&[reads, encode_command(&["SET", "b/late", "x"]), encode_command(&["QUIT"])].concat())
@@ -230,10 +230,10 @@ fn a_changed_token_applies_to_clients_that_are_blocked_or_not_reading() {
         let Value::Bulk(info) = admin.call(&["INFO", "clients"]) else { panic!("INFO failed") };
         String::from_utf8_lossy(&info).contains("blocked_clients:1").then_some(())
     });
-    let tokens = format!("admin {}\nread {} b/\n", ADMIN.secret, BYSTANDER.secret);
+    let tokens = format!("admin {}\nread {}\n", ADMIN.secret, WRITER.secret);
     std::fs::write(cluster.env.path("cwd/tokens"), tokens).unwrap();
     wait_until("the token is read-only", || {
-        (BYSTANDER.put(worker, "/kv/b/1", b"x").status == 403).then_some(())
+        (WRITER.put(worker, "/kv/b/1", b"x").status == 403).then_some(())
     });
     while stalled.read().is_ok() {}
     ADMIN.get(worker, "/kv/b/late").assert_status(404);

@@ -7,7 +7,7 @@ use catstore_harness::cgroup::Cgroup;
 use catstore_harness::http_client::{connect, encode_request};
 use catstore_harness::node_process::NodeSpec;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster, Token, WRITER};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, TENANT_WRITER, TenantCluster, Token, WRITER};
 use catstore_harness::{Node, peak_rss_bytes, wait_until};
 use std::io::Write;
 use std::net::TcpStream;
@@ -206,7 +206,7 @@ fn no_node_is_killed_at_1_gib() {
     let mut clients = Vec::new();
     for number in 0..CLIENTS_PER_FEATURE {
         let port = ports[number % 2];
-        let token = [ADMIN, WRITER, PREFIX_WRITER][number % 3];
+        let token = [ADMIN, WRITER, TENANT_WRITER][number % 3];
         for request in &requests {
             clients.push(send_without_reading(
                 port,

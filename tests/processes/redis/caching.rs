@@ -1,7 +1,7 @@
 //! Client-side caching and keyspace notifications, through every node and across failures.
 
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_READER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, TENANT_READER, TenantCluster};
 use catstore_harness::{
     Cluster, Fleet, Node, Rng, SplitCluster, TestEnv, WAIT_TIMEOUT, slot_counts, wait_until,
 };
@@ -167,20 +167,20 @@ fn slow_patterns_delay_only_the_notifications_of_their_tenant() {
     let mut admin =
         connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KA"]);
     let mut other = connect(node, &[&format!("AUTH {}", BYSTANDER.secret), "PSUBSCRIBE __key*"]);
-    let mut slow = connect(node, &[&format!("AUTH {}", PREFIX_READER.secret), "PSUBSCRIBE __key*:t/last"]);
+    let mut slow = connect(node, &[&format!("AUTH {}", TENANT_READER.secret), "PSUBSCRIBE __key*:t/last"]);
     (0..20).for_each(|number| drop(slow.query(&format!("PSUBSCRIBE __key*{}b{number}", "a".repeat(240)))));
     // Matching these takes minutes.
     let pairs: String = (0..2000).map(|number| format!(" t/{number}{} v", "a".repeat(4000))).collect();
-    admin.pipeline(&[&format!("MSET{pairs}"), "SET t/last 1", "SET b/key 1"]);
+    admin.pipeline(&[&format!("MSET{pairs}"), "SET t/last 1", "SELECT 2", "SET b/key 1"]);
     assert_eq!(next_payload(&mut other), bulk("set"));
     assert_eq!(slow.query("PING").unwrap().text(), "pong ");
 }
 
 #[test]
-fn token_with_a_prefix_hears_only_of_its_own_keys() {
+fn database_token_hears_only_of_its_own_keys() {
     let cluster = TenantCluster::start(1);
     let node = &cluster.servers[0];
-    let log_in = format!("AUTH {}", PREFIX_READER.secret);
+    let log_in = format!("AUTH {}", TENANT_READER.secret);
     let mut admin =
         connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KEA"]);
     let mut by_event = connect(node, &[&log_in, "SUBSCRIBE __keyevent@0__:set"]);
@@ -192,7 +192,8 @@ fn token_with_a_prefix_hears_only_of_its_own_keys() {
 
     admin.query(&format!("CLIENT TRACKING ON REDIRECT {id}")).unwrap().assert_error("does not exist");
     tracker.query("CONFIG SET notify-keyspace-events K").unwrap().assert_error("NOPERM");
-    admin.pipeline(&["SET secret 1", "DEL secret", "PUBLISH __redis__:invalidate forged", "SET t/own 1"]);
+    admin.pipeline(&["SELECT 2", "SET secret 1", "DEL secret", "PUBLISH __redis__:invalidate forged"]);
+    admin.pipeline(&["SELECT 0", "SET t/own 1"]);
     assert_eq!(next_payload(&mut by_event), bulk("t/own"));
     let Value::Array(message) = by_key.read().unwrap() else { panic!() };
     assert_eq!(message[2], bulk("__keyspace@0__:t/own"));

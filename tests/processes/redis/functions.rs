@@ -3,7 +3,7 @@
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value, start_redis_server};
-use catstore_harness::tenants::{DATABASE_WRITER, PREFIX_WRITER, READER, TenantCluster, WRITER};
+use catstore_harness::tenants::{TENANT_READER, TENANT_WRITER, READER, TenantCluster, WRITER};
 use catstore_harness::{Cluster, Node, TestEnv, binary, wait_until};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -122,12 +122,11 @@ fn the_libraries_of_a_database_are_its_own_and_are_dropped_with_it() {
 }
 
 #[test]
-fn a_restricted_token_calls_with_its_own_permissions_and_changes_nothing() {
+fn a_read_token_calls_with_its_own_permissions_and_changes_nothing() {
     let cluster = TenantCluster::start(1);
-    let body = "return redis.call('set', 'elsewhere', 1)";
-    load(&mut WRITER.connect(cluster.gateway()), "f", body);
-    for token in [READER, PREFIX_WRITER, DATABASE_WRITER] {
-        let mut redis = token.connect(cluster.gateway());
+    for (writer, reader) in [(WRITER, READER), (TENANT_WRITER, TENANT_READER)] {
+        load(&mut writer.connect(cluster.gateway()), "f", "return redis.call('set', 'elsewhere', 1)");
+        let mut redis = reader.connect(cluster.gateway());
         redis.call(&["FUNCTION", "LOAD", "REPLACE", &library("f", "")]).assert_error("NOPERM");
         for reply in
             redis.pipeline(&["FUNCTION DELETE f", "FUNCTION FLUSH", "FUNCTION RESTORE x", "FCALL f 0"])
@@ -135,7 +134,6 @@ fn a_restricted_token_calls_with_its_own_permissions_and_changes_nothing() {
             reply.assert_error("NOPERM");
         }
     }
-    load(&mut PREFIX_WRITER.connect(cluster.gateway()), "f", body);
 }
 
 #[test]

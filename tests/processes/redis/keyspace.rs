@@ -2,7 +2,7 @@
 //! resource use is bounded.
 
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::tenants::{ADMIN, BYSTANDER, PREFIX_WRITER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, TENANT_WRITER, TenantCluster};
 use catstore_harness::{Cluster, Node, TestEnv, slot_counts, wait_until};
 
 const RELEASE_LOCK: &str =
@@ -200,7 +200,7 @@ fn abandoned_scans_do_not_evict_another_clients_cursor() {
 #[ignore = "make test-all"]
 fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
     let env = TestEnv::new();
-    let tokens = "admin root------------\nwrite app------------- app/\nread guest----------- guest/\n";
+    let tokens = "admin root------------\nwrite app-------------\nread guest-----------\n";
     std::fs::write(env.path("cwd/tokens"), tokens).unwrap();
     let server = env.server(&["--token-file", "tokens"]);
     let gateway = env.join(&server, &["--token-file", "tokens"]);
@@ -217,7 +217,6 @@ fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
         assert_error(call(&mut login(node, "guest"), &["SCAN", &cursor]), "invalid cursor");
     }
     assert_eq!(scan(&mut login(&gateway, "app"), &cursor, "COUNT 10"), ("0".into(), 5));
-    assert!(!text(guest.query("INFO").unwrap()).contains("db0"));
 
     let load = |redis: &mut Redis, comment: usize| {
         text(call(redis, &["SCRIPT", "LOAD", &format!("{RELEASE_LOCK} -- {comment}")]))
@@ -234,7 +233,7 @@ fn token_cannot_use_or_evict_cursors_and_scripts_of_another_token() {
 #[test]
 fn client_list_shows_only_the_open_connections_of_the_same_token() {
     let cluster = TenantCluster::start(1);
-    let clients = [(ADMIN, "admin"), (PREFIX_WRITER, "worker"), (PREFIX_WRITER, "web"), (BYSTANDER, "other")];
+    let clients = [(ADMIN, "admin"), (TENANT_WRITER, "worker"), (TENANT_WRITER, "web"), (BYSTANDER, "other")];
     let [mut admin, worker, mut web, mut other] = clients.map(|(token, name)| {
         let mut client = connect(cluster.gateway());
         assert_eq!(call(&mut client, &["AUTH", token.secret]), ok());

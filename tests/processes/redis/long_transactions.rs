@@ -2,7 +2,7 @@
 
 use catstore_harness::fleet::worker_status;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::tenants::{BYSTANDER, PREFIX_WRITER, TenantCluster, WRITER};
+use catstore_harness::tenants::{BYSTANDER, DATABASE_WRITER, TenantCluster, WRITER};
 use catstore_harness::watcher::Watcher;
 use catstore_harness::{Cluster, Fleet, Rng, sleep_ms, wait_until};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -135,30 +135,30 @@ fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
 
 #[test]
 #[ignore = "make test-all"]
-fn endless_script_is_stopped_at_the_limit_of_its_token() {
+fn endless_script_is_stopped_at_the_limit_of_its_database() {
     let cluster = TenantCluster::start_with(3, |spec| spec.env("CATSTORE_MAX_TRANSACTION_TIME", "6s"));
     let connect = |secret| {
         let mut redis = Redis::connect(cluster.servers[1].port).unwrap();
         assert_eq!(redis.call(&["AUTH", secret]), Value::ok());
         redis
     };
+    let limit = ["database", "set", "1", "--max-transaction-time", "500ms", "--token-file", "tokens"];
+    cluster.env.run_at(&cluster.servers[0], &limit).assert_exit(0);
     let terms = cluster.terms();
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let bystander = scope.spawn(|| {
             let mut redis = connect(BYSTANDER.secret);
-            let key = format!("{}visits", BYSTANDER.prefix);
             while !stop.load(Relaxed) {
-                assert!(matches!(redis.call(&["INCR", &key]), Value::Integer(_)));
-                assert!(matches!(redis.call(&["GET", &key]), Value::Bulk(_)));
+                assert!(matches!(redis.call(&["INCR", "visits"]), Value::Integer(_)));
+                assert!(matches!(redis.call(&["GET", "visits"]), Value::Bulk(_)));
                 sleep_ms(20);
             }
         });
-        let replies = [WRITER, PREFIX_WRITER].map(|token| {
+        let replies = [WRITER, DATABASE_WRITER].map(|token| {
             let mut redis = connect(token.secret);
-            let key = format!("{}key", token.prefix);
             let script = "redis.call('set', KEYS[1], 1) while true do end";
-            [redis.call(&["EVAL", script, "1", &key]), redis.call(&["GET", &key])]
+            [redis.call(&["EVAL", script, "1", "key"]), redis.call(&["GET", "key"])]
         });
         stop.store(true, Relaxed);
         bystander.join().unwrap();

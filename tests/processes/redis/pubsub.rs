@@ -1,7 +1,7 @@
 //! Pub/sub across nodes, in transactions, and with failing nodes and subscribers.
 
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::tenants::{BYSTANDER, PREFIX_READER, PREFIX_WRITER, TenantCluster};
+use catstore_harness::tenants::{BYSTANDER, TENANT_READER, TENANT_WRITER, TenantCluster};
 use catstore_harness::{Cluster, Fleet, Node, wait_until};
 use rustix::process::Signal;
 use std::time::{Duration, Instant};
@@ -143,19 +143,15 @@ fn slow_subscriber_is_disconnected() {
 #[test]
 fn tokens_apply_to_channels_and_patterns() {
     let cluster = TenantCluster::start(1);
-    let [mut reader, mut writer, mut bystander] = [PREFIX_READER, PREFIX_WRITER, BYSTANDER].map(|token| {
+    let [mut reader, mut writer, mut bystander] = [TENANT_READER, TENANT_WRITER, BYSTANDER].map(|token| {
         let mut client = connect(cluster.gateway());
         assert_eq!(client.call(&["AUTH", token.secret]), Value::ok());
         client
     });
-    for command in
-        ["PUBLISH t/a x", "SUBSCRIBE t/a b/a", "PSUBSCRIBE *", "PSUBSCRIBE t*", "PUBSUB NUMSUB b/a"]
-    {
-        reader.query(command).unwrap().assert_error("NOPERM");
-    }
-    writer.query("PUBLISH b/a x").unwrap().assert_error("NOPERM");
-    writer.transaction(&["PUBLISH b/a x"]).assert_error("NOPERM");
-    bystander.query("SUBSCRIBE b/a").unwrap();
+    reader.query("PUBLISH t/a x").unwrap().assert_error("NOPERM");
+    writer.query("PUBLISH __keyspace@2__:a x").unwrap().assert_error("NOPERM");
+    writer.transaction(&["PUBLISH __keyspace@2__:a x"]).assert_error("NOPERM");
+    bystander.query("SUBSCRIBE t/a").unwrap();
     reader.query("PSUBSCRIBE t/*").unwrap();
     let replies = writer.pipeline(&["PUBSUB CHANNELS", "PUBLISH t/a x"]);
     assert_eq!(replies, [Value::Array(Vec::new()), Value::Integer(1)]);

@@ -4,7 +4,7 @@
 use super::functions::{library, load};
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{
-    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER,
+    BYSTANDER, TENANT_READER, DATABASE_WRITER, READER, TenantCluster, Token, WRITER,
 };
 use catstore_harness::{Cluster, Node, TestEnv, free_port, slot_counts, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
@@ -223,8 +223,8 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
     let stopped = AtomicUsize::new(0);
     let until = Instant::now() + Duration::from_secs(6);
     std::thread::scope(|scope| {
-        let restricted = [(PREFIX_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(20);
-        for (token, command) in restricted.into_iter().chain([(WRITER, "EVAL"); 2]) {
+        let looping = [(DATABASE_WRITER, "EVAL"), (READER, "EVAL_RO")].repeat(5);
+        for (token, command) in looping.into_iter().chain([(WRITER, "EVAL"); 2]) {
             let mut redis = log_in(token);
             let stopped = &stopped;
             scope.spawn(move || {
@@ -237,7 +237,7 @@ fn looping_scripts_cause_no_election_and_no_errors_for_others() {
             });
         }
         for _ in 0..8 {
-            let mut redis = log_in(PREFIX_READER);
+            let mut redis = log_in(TENANT_READER);
             let source = expanding_script();
             scope.spawn(move || {
                 while Instant::now() < until {

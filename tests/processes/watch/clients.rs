@@ -4,7 +4,7 @@ use catstore_client::error::ErrorCode;
 use catstore_client::{Client, WatchEventKind, WatchOptions};
 use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::tenants::{ADMIN, PREFIX_READER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, READER, TenantCluster};
 use catstore_harness::test_env::CapturedPipe;
 use catstore_harness::watcher::EventStream;
 use catstore_harness::{
@@ -157,8 +157,7 @@ fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
     let gateway = cluster.gateway();
     let env = &cluster.env;
     let client =
-        Client::builder(&gateway.address()).token(Some(PREFIX_READER.secret.into())).connect().unwrap();
-    assert_eq!(client.watch("b/").err().map(|error| error.code()), Some(ErrorCode::Forbidden));
+        Client::builder(&gateway.address()).token(Some(READER.secret.into())).connect().unwrap();
     // Progress events keep the iterator from blocking forever if the test fails.
     let watch = client.watch_with("t/", WatchOptions { progress: true, ..WatchOptions::default() }).unwrap();
     let mut events = watch

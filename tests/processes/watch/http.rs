@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::tenants::{ADMIN, PREFIX_READER, READER, TenantCluster, Token};
+use catstore_harness::tenants::{ADMIN, TENANT_READER, READER, TenantCluster, Token};
 use catstore_harness::watcher::EventStream;
 use catstore_harness::{Cluster, Node, TestEnv, counter, wait_until};
 use serde_json::{Value, json};
@@ -154,7 +154,7 @@ fn forged_cursor_is_rejected_and_the_secret_is_never_exposed() {
 }
 
 #[test]
-fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
+fn token_sees_only_its_database_and_only_while_it_is_valid() {
     let cluster = TenantCluster::start(1);
     let gateway = cluster.gateway();
     let env = &cluster.env;
@@ -164,30 +164,28 @@ fn token_sees_only_its_prefix_and_only_while_it_is_valid() {
     let put =
         |keys: &[&str]| keys.iter().for_each(|key| drop(ADMIN.put(gateway, &format!("/kv/{key}"), b"x")));
     gateway.get("/watch").assert_problem(401, "unauthorized");
-    for query in ["prefix=b/", "key=t", "key=b/1"] {
-        PREFIX_READER.get(gateway, &format!("/watch?{query}")).assert_problem(403, "forbidden");
+    for query in ["db=2", "key=%FF%DB%02a", "prefix=%FF%DB"] {
+        TENANT_READER.get(gateway, &format!("/watch?{query}")).assert_problem(403, "forbidden");
     }
     let mut unrestricted = open(READER, "");
-    let mut admin = open(ADMIN, "prefix=b/");
-    let since = format!("since={}", unrestricted.read().unwrap().id.unwrap());
-    put(&["b/1", "t", "t/1"]);
-    // A cursor obtained with another token grants no additional access.
-    let mut resumed = open(PREFIX_READER, &since);
-    let mut listed = open(PREFIX_READER, "initial=true");
-    assert_eq!(resumed.next_event().key(), Some("t/1"));
+    let mut admin = open(ADMIN, "db=2");
+    let mut live = open(TENANT_READER, "");
+    put(&["b/1?db=2", "t/1"]);
+    let mut listed = open(TENANT_READER, "initial=true");
+    assert_eq!(live.next_event().key(), Some("t/1"));
     assert_eq!(listed.next_event().key(), Some("t/1"));
     assert_eq!(listed.next_event().name, "synced");
-    for key in ["b/1", "t", "t/1"] {
-        assert_eq!(unrestricted.next_event().key(), Some(key));
-    }
+    assert_eq!(unrestricted.next_event().key(), Some("t/1"));
 
-    // One token is revoked, and the other is restricted to a prefix.
-    let tokens = format!("admin {}\nread {} t/\n", ADMIN.secret, READER.secret);
+    // One token is revoked, and the other may no longer read keys.
+    let revoke = ["database", "token", "0", "--revoke", "read", "--token-file", "tokens"];
+    env.run_at(gateway, &revoke).assert_exit(0);
+    let tokens = format!("admin {}\nmonitor {}\n", ADMIN.secret, READER.secret);
     std::fs::write(env.path("cwd/tokens.new"), tokens).unwrap();
     std::fs::rename(env.path("cwd/tokens.new"), env.path("cwd/tokens")).unwrap();
-    assert_ends(&mut resumed);
+    assert_ends(&mut live);
     assert_ends(&mut listed);
-    put(&["b/2"]);
+    put(&["b/2?db=2"]);
     assert_ends(&mut unrestricted);
     assert_eq!([admin.next_event().key(), admin.next_event().key()], [Some("b/1"), Some("b/2")]);
 }

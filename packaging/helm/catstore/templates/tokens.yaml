@@ -55,12 +55,12 @@ spec:
           command:
             - sh
             - -euc
-            # The prefix keeps the token of Prometheus away from the data. Status 409 means that the Secret exists.
+            # Status 409 means that the Secret exists.
             - |
               cd /var/run/secrets/kubernetes.io/serviceaccount
               random() { od -An -N32 -tx1 -v /dev/urandom | tr -d ' \n'; }
               metrics=$(random)
-              secret='{"metadata":{"name":"{{ $name }}"},"stringData":{"tokens":"%s\\nread %s no-keys/\\n","metrics":"%s"}}'
+              secret='{"metadata":{"name":"{{ $name }}"},"stringData":{"tokens":"%s\\nmonitor %s\\n","metrics":"%s"}}'
               status=$(printf "$secret" "$(random)" "$metrics" "$metrics" |
                 curl -sS -o /dev/null -w '%{http_code}' --cacert ca.crt --oauth2-bearer "$(cat token)" --json @- \
                   "https://kubernetes.default.svc:$KUBERNETES_SERVICE_PORT/api/v1/namespaces/{{ .Release.Namespace }}/secrets")

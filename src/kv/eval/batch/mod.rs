@@ -366,7 +366,7 @@ impl<'a> Batch<'a> {
             Effort::Light => Budget::reduced(config.light, self.elapsed_us),
             Effort::Heavy => Budget::reduced(config.heavy, self.elapsed_us),
             Effort::Long => {
-                let limits = config.limits_of(&request.caller);
+                let limits = config.long;
                 let written_bytes = limits.written_bytes.min(self.max_effect_bytes);
                 Budget::full(Limits { written_bytes, ..limits }, self.elapsed_us)
             }
@@ -405,7 +405,7 @@ impl<'a> Batch<'a> {
         let config = &applied.config;
         let is_limited = request.caller.role == Role::Read;
         let light = (effort == Effort::Light || is_limited).then(|| self.budget_for(request, Effort::Light));
-        let reply_target = request.reply_target_bytes.min(config.strict.reply_bytes as usize);
+        let reply_target = request.reply_target_bytes.min(Limits::BOUNDED.reply_bytes as usize);
         let mut response =
             Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
         let mut reply_bytes = 0;

@@ -25,7 +25,7 @@ pub(super) fn is_exempt(caller: &Caller, transaction: &Transaction) -> bool {
         [Command::Upload(upload)] => upload.keys().iter().all(|key| is_staging_key(key)),
         _ => transaction.atomicity == Atomicity::AllOrNothing,
     };
-    is_load && caller.has_all_keys()
+    is_load && caller.has_all_databases()
 }
 
 /// Returns the least size of the key and the value that `transaction` is uploading, or 0 if it is no upload.
@@ -75,7 +75,7 @@ impl Batch<'_> {
     pub(super) fn name_largest_databases(&self, error: Error, caller: &Caller) -> Error {
         let applied = self.environment.applied;
         let mut counts: Vec<_> = applied.databases.iter().collect();
-        if counts.is_empty() || !caller.has_all_keys() {
+        if counts.is_empty() || !caller.has_all_databases() {
             return error;
         }
         counts.sort_by_key(|(_, count)| Reverse(count.bytes));

@@ -118,7 +118,7 @@ impl Engine {
             txn.environment.cancelled,
         );
         let memory = txn.budget.limits().script_bytes as usize;
-        context.max_string_bytes.set(txn.config().limits_of(txn.caller()).script_bytes as usize / 4);
+        context.max_string_bytes.set(txn.config().long.script_bytes as usize / 4);
         let used = self.lua.used_memory();
         context.low_memory_mark.set(used + memory / 2);
         self.lua.set_memory_limit(used + memory).map(drop)
@@ -264,7 +264,7 @@ fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
             txn.budget.hint(advice, "size"),
         ),
         Stopped::Time | Stopped::Aborted => {
-            let time_ms = txn.config().limits_of(txn.caller()).time_us / 1000;
+            let time_ms = txn.config().long.time_us / 1000;
             (format!("a script must finish within {time_ms} ms"), txn.budget.hint(advice, "time"))
         }
     };

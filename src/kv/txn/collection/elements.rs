@@ -20,7 +20,7 @@ impl Txn<'_> {
     /// adds to a collection must call this.
     pub(crate) fn check_item(&self, lengths: impl IntoIterator<Item = usize>) -> Result<(), Failure> {
         let size = Item::size_of(lengths);
-        let limit = self.config().request_limits_of(self.caller()).item_bytes();
+        let limit = self.config().request_limits().item_bytes();
         if size <= limit {
             return Ok(());
         }

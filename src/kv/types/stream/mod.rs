@@ -451,7 +451,7 @@ impl StreamRead {
     fn max_bytes(&self, txn: &Txn<'_>, is_history: bool) -> u64 {
         /// The other writes wait while a consumer takes this much.
         const MAX_BYTES_WITHOUT_COUNT: u64 = 8 << 20;
-        let max_bytes = txn.config().limits_of(txn.caller()).written_bytes / 4;
+        let max_bytes = txn.config().long.written_bytes / 4;
         let continues =
             self.count == u64::MAX && !is_history && (self.consumer.is_some() || self.block_ms.is_some());
         if continues { max_bytes.min(MAX_BYTES_WITHOUT_COUNT) } else { max_bytes }

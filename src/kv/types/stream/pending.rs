@@ -300,7 +300,7 @@ pub(super) fn auto_claim(
     let mut cursor = StreamId::MIN;
     let mut claimed = Vec::new();
     let mut deleted = Vec::new();
-    let max_reply_bytes = txn.budget.reply_bytes() + txn.config().limits_of(txn.caller()).written_bytes / 4;
+    let max_reply_bytes = txn.budget.reply_bytes() + txn.config().long.written_bytes / 4;
     group.scan_pending(txn, &stream, None, claim.start..=StreamId::MAX, |pending| {
         if examined == attempts
             || selected.len() as u64 == claim.count

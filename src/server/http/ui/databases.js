@@ -63,7 +63,7 @@ const panel = new Panel('databases');
 const table = new Table({
   name: 'Sizes and limits',
   id: database => database.number,
-  empty: 'A token with a prefix may not see the sizes of databases.',
+  empty: 'There are no databases.',
   columns: [
     {title: 'Database', kind: 'text', cell: nameCell},
     numberColumn('Size', 'bytes', formatSize),

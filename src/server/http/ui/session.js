@@ -44,7 +44,7 @@ function showDatabases() {
 async function load(signal) {
   const [reply] = await Promise.all([requestJson('/session', {signal}), loadRoutes({signal})]);
   databases = reply.databases;
-  session.canWrite = reply.role !== 'read';
+  session.canWrite = ['write', 'admin'].includes(reply.role);
   document.body.classList.toggle('read-only', !session.canWrite);
   byId('read-only').hidden = session.canWrite;
   setChildren(byId('session-error'));

@@ -7,6 +7,7 @@ use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
 use crate::kv::types::info::REDIS_VERSION;
+use crate::access::Role;
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::node::Login;
@@ -29,14 +30,14 @@ pub(super) const COMMANDS: &[Spec] = &[
     CLIENT.with(&[Behavior::IgnoresPause, Behavior::KeepsCachingOverride]),
     session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))).with(&[Behavior::JoinsPipeline]),
     session("hello", -1, ANONYMOUS, hello).with_secrets_after(public_hello_arguments),
-    row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))).with(
+    Spec { role: Role::Monitor, ..row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))).with(
         &[
             Behavior::JoinsPipeline,
             Behavior::AllowedWhileSubscribed,
             Behavior::PongsWhileSubscribed,
             Behavior::AwaitsInvalidations,
         ],
-    ),
+    ) },
     session("quit", -1, ANONYMOUS, quit).with(&[Behavior::AllowedWhileSubscribed]),
     session("reset", 1, ANONYMOUS, reset)
         .with(&[Behavior::AllowedWhileSubscribed, Behavior::ResetsConnection]),

@@ -51,7 +51,7 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
-    caller.check_all_keys(Some(session.database)).map_err(|error| from_error(&error))?;
+    caller.check_database(Some(session.database)).map_err(|error| from_error(&error))?;
     let counts = session
         .node
         .router
@@ -64,7 +64,7 @@ async fn size(session: &Session) -> CommandResult {
 async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
     let caller = session.caller()?;
     let database = database.or(caller.own_database()).or(session.port_database());
-    caller.check_all_keys(database).map_err(|error| from_error(&error))?;
+    caller.check_database(database).map_err(|error| from_error(&error))?;
     if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
         return Err(SYNTAX);
     }
@@ -167,7 +167,7 @@ impl<'a> KeyLister<'a> {
 
     async fn all_matching(&self, pattern: &[u8], limit: usize) -> Result<Reply> {
         let mut memory = pools::REPLIES.empty(self.caller.tenant());
-        let max_bytes = self.node.router.max_reply_bytes(self.caller);
+        let max_bytes = self.node.router.max_reply_bytes();
         let mut after = None;
         let mut found = Vec::new();
         let mut bytes = 0;
@@ -252,7 +252,7 @@ impl<'a> KeyLister<'a> {
     async fn page(&self, prefix: &[u8], after: Option<Vec<u8>>, limit: usize) -> Result<NamePage> {
         // The empty name has a stored form of its own, which is not the first.
         let position = |name: &[u8]| stored_key(self.database, name).into();
-        let prefix = self.caller.narrow_in(self.database, prefix)?.into();
+        let prefix = self.caller.stored_prefix(self.database, prefix)?.into();
         let after = after.as_deref().map(position);
         let query = ListQuery { prefix, after, limit, values: false };
         let (page, _) =

@@ -136,7 +136,13 @@ pub(super) enum Control {
 
 const fn row(name: &'static str, arity: i64, flags: &'static str, keys: KeySpec, handler: Handler) -> Spec {
     let accesses_keys = matches!(handler, Handler::Data(_) | Handler::Keyspace(_));
-    let role = if accesses_keys && !has_flag(flags, "readonly") { Role::Write } else { Role::Read };
+    let role = if accesses_keys && !has_flag(flags, "readonly") {
+        Role::Write
+    } else if has_flag(flags, "no_auth") {
+        Role::Monitor
+    } else {
+        Role::Read
+    };
     Spec {
         name,
         arity,

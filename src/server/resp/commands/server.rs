@@ -36,7 +36,7 @@ pub(super) const COMMANDS: &[Spec] = &[
     .with(&[Behavior::MayChooseRole])
     .with_secrets_after(|_| 3),
     Spec {
-        role: Role::Read,
+        role: Role::Monitor,
         ..row(
             "info",
             -1,
@@ -256,10 +256,7 @@ struct InfoCounts {
 }
 
 async fn fetch_counts(session: &Session) -> InfoCounts {
-    // Like `DBSIZE`, they are not available to tokens that are limited to a prefix.
-    let Some(caller) = session.caller.as_ref().filter(|caller| !caller.is_restricted()) else {
-        return InfoCounts::default();
-    };
+    let Some(caller) = &session.caller else { return InfoCounts::default() };
     let scope = session.scope();
     let count = |database| session.node.router.count(caller, database, &scope, Options::new(INFO_TIMEOUT));
     let (all, selected) = tokio::join!(count(session.port_database()), count(Some(session.database)));
@@ -324,17 +321,15 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             ];
             fields.extend(statistics::totals(session));
             if let Some(total) = counts().await.all.as_ref().map(DatabaseCounts::total) {
-                if caller.has_all_keys() {
+                if caller.has_all_databases() {
                     fields.push(format!("expired_keys:{}", total.expired));
                 }
                 fields.push(format!("evicted_keys:{}", total.evicted));
             }
-            if !caller.is_restricted() {
                 let [channels, patterns, sharded] = node.push.count_local_topics(caller);
                 fields.push(format!(
                     "pubsub_channels:{channels} pubsub_patterns:{patterns} pubsubshard_channels:{sharded}"
                 ));
-            }
             fields.join(" ")
         }
         "Replication" => replication_info(session),

@@ -86,7 +86,7 @@ impl SlowLogSetting {
 
 /// Calls `read`, unless the token may not know about the requests for some keys.
 fn with_statistics<T>(session: &Session, read: impl FnOnce(&Statistics) -> T) -> Option<T> {
-    session.caller.as_ref()?.has_all_keys().then(|| read(&session.node.activity.statistics.lock()))
+    session.caller.as_ref()?.has_all_databases().then(|| read(&session.node.activity.statistics.lock()))
 }
 
 /// `LATENCY HISTOGRAM [command ...]`. The buckets are cumulative, and their bounds are powers of two microseconds.

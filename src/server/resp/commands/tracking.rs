@@ -99,11 +99,6 @@ fn add_prefixes(session: &Session, existing: &[Blob], new: &[&[u8]]) -> Result<V
         .into());
     }
     for (index, prefix) in new.iter().enumerate() {
-        // A prefix applies to all databases of the token.
-        let caller = session.caller()?;
-        caller
-            .narrow_in(caller.databases().iter().next().unwrap_or(0), prefix)
-            .map_err(|error| from_error(&error))?;
         let existing = existing.iter().map(|other| ("an existing", &other[..]));
         let mut others = existing.chain(new[index + 1..].iter().map(|other| ("another provided", *other)));
         if let Some((kind, other)) =

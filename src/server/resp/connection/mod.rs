@@ -688,7 +688,7 @@ impl Client {
             // Checked before parsing, which allocates for each argument. The router checks the exact limits.
             if size > UNCHARGED_BYTES {
                 let bytes = if spec.may_upload { 0 } else { size - arguments.len() * size_of::<Bytes>() };
-                let limits = self.session.node.router.request_limits(caller);
+                let limits = self.session.node.router.request_limits();
                 limits.check_arguments(arguments.len(), bytes).map_err(|error| from_error(&error))?;
             }
             caller.check_role(spec.role).map_err(|error| from_error(&error))?;

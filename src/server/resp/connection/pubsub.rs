@@ -140,7 +140,7 @@ impl Client {
     pub(super) async fn deliver_messages(&mut self) -> io::Result<()> {
         let Client { session, transport, subscriber: Some(subscriber), .. } = self else { return Ok(()) };
         let caller = session.node.authenticate(&session.token);
-        if caller.is_none_or(|caller| !caller.has_same_keys(subscriber.caller())) {
+        if caller.is_none_or(|caller| !caller.covers(subscriber.caller())) {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the subscriber's token has changed",

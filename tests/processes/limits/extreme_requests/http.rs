@@ -2,7 +2,7 @@
 
 use super::{extreme, pick};
 use catstore_harness::http_client::{connect_with_timeout, encode_request, read_reply};
-use catstore_harness::tenants::Token;
+use catstore_harness::tenants::{Token, WRITER};
 use catstore_harness::{Rng, Session, percent_encode};
 use std::io::{BufReader, Write as _};
 use std::net::TcpStream;
@@ -209,8 +209,8 @@ fn any_endpoint(rng: &mut Rng, port: u16, token: Token) -> Option<Request> {
         endpoints.extend(methods.as_object().unwrap().keys().map(|method| (&method[..], &path[..])));
     }
     let (method, template) = pick(rng, &endpoints);
-    // A write token without a prefix is allowed to clear group 0, which would remove the bystander's keys.
-    let may_clear = token.role == "write" && token.prefix.is_empty();
+    // A write token from the file is allowed to clear group 0, which would remove the bystander's keys.
+    let may_clear = token == WRITER;
     let index = if may_clear && template.starts_with("/clear") { "4294967295" } else { number(rng) };
     let filler = "x".repeat(extreme(rng, 20_000));
     let path = template.replace("{key}", &percent_encode(key(rng))).replace("{index}", index);

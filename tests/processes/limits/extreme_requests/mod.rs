@@ -10,7 +10,7 @@ mod redis;
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{
-    BYSTANDER, PREFIX_READER, PREFIX_WRITER, READER, TenantCluster, Token, WRITER,
+    BYSTANDER, TENANT_READER, TENANT_WRITER, READER, TenantCluster, Token, WRITER,
 };
 use catstore_harness::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
 use std::collections::VecDeque;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const MEMORY_LIMIT: u64 = 1 << 30;
 const DEFAULT_SECONDS: u64 = 20;
 /// The attackers' tokens. Each entry gets its own thread.
-const ATTACKERS: [Token; 6] = [PREFIX_READER, PREFIX_WRITER, PREFIX_WRITER, PREFIX_WRITER, READER, WRITER];
+const ATTACKERS: [Token; 6] = [TENANT_READER, TENANT_WRITER, TENANT_WRITER, TENANT_WRITER, READER, WRITER];
 /// Maximum number of connections with unread replies that one attacker keeps open.
 const MAX_STALLED: usize = 50;
 
