@@ -18,7 +18,14 @@ pub fn database_statuses(
 ) -> Vec<DatabaseStatus> {
     let mut rates = own_rates;
     let mut full = BTreeSet::<u8>::new();
+    let mut busy = BTreeSet::<u8>::new();
+    let mut time_percents = BTreeMap::<u8, u8>::new();
     for report in workers.iter().filter_map(WorkerStatus::live_report) {
+        busy.extend(&report.busy_databases);
+        for (number, percent) in &report.time_percents {
+            let largest = time_percents.entry(*number).or_default();
+            *largest = (*largest).max(*percent);
+        }
         full.extend(&report.full_databases);
         for (number, rate) in &report.request_rates {
             *rates.entry(*number).or_default() += rate;
@@ -48,6 +55,8 @@ pub fn database_statuses(
         let requests_per_second = rates.get(&number).copied().unwrap_or(0);
         statuses.push(DatabaseStatus {
             requests_per_second,
+            time_percent: time_percents.get(&number).copied().unwrap_or(0),
+            holds_up_others: busy.contains(&number),
             rejects_writes: full.contains(&number),
             ..describe(topology, &reports, number)
         });

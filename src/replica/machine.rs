@@ -85,10 +85,16 @@ pub struct DigestInstruction {
     pub members: Vec<u64>,
 }
 
+/// Identifies an application that shares the leader's time with others. See [`Accounts`](super::raft::accounts::Accounts).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Account(pub u8);
+
 /// The properties of a request that determine how it is queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RequestClass {
     pub tenant: Tenant,
+    /// Who pays for the request. Without an account, it never waits for a share.
+    pub account: Option<Account>,
     /// The approximate size of the request in memory.
     pub bytes: usize,
     /// Whether the request needs a separate batch.
@@ -96,8 +102,6 @@ pub struct RequestClass {
     /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their
     /// tenant's.
     pub runs_code: bool,
-    /// Whether the caller is not trusted, so that its slow requests are followed by a pause.
-    pub restricted: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,
 }
@@ -113,6 +117,8 @@ pub struct BatchContext<'a> {
     pub space: DiskAdmission,
     /// The least [`StateMachine::max_effect_bytes`] of the members.
     pub max_effect_bytes: u64,
+    /// Whether several applications share the time, so that each should take short turns.
+    pub is_contended: bool,
     /// Returns the microseconds since the batch began. Constant in the simulator.
     pub elapsed_us: &'a dyn Fn() -> u64,
     /// Set once the result of a long transaction is no longer needed. `elapsed_us` then exceeds any limit.
@@ -124,7 +130,7 @@ impl BatchContext<'_> {
     /// Returns a context without limits, in which no time passes.
     pub fn at(term: u64, time: GroupTime) -> Self {
         let space = DiskAdmission::default();
-        BatchContext { term, time, space, max_effect_bytes: u64::MAX, elapsed_us: &|| 0, cancelled: None }
+        BatchContext { term, time, space, max_effect_bytes: u64::MAX, is_contended: false, elapsed_us: &|| 0, cancelled: None }
     }
 }
 
@@ -208,6 +214,16 @@ pub trait Evaluator<M: StateMachine> {
         false
     }
 
+    /// Returns the microseconds that [`Evaluator::resume_parked`] has taken for each account since the last call.
+    fn take_parked_costs(&mut self) -> Vec<(Account, u64)> {
+        Vec::new()
+    }
+
+    /// Estimates the microseconds that it takes to replicate and apply the effects so far.
+    fn price_us(&self) -> u64 {
+        0
+    }
+
     /// Whether the batch is large or old enough to be closed. Checked after every call to
     /// [`Evaluator::evaluate`].
     fn is_full(&self) -> bool;
@@ -282,9 +298,14 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Any error stops the member, because the in-memory state may be ahead of the rows.
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied>;
 
-    /// Returns the background work that is due at `clock`, if any. Called on the leader at most once per tick.
-    fn due(&self, _clock: u64) -> Option<Self::Request> {
-        None
+    /// Returns the steps of background work that are due at `clock`, at most one for each account.
+    fn due(&self, _clock: u64) -> Vec<Self::Request> {
+        Vec::new()
+    }
+
+    /// The microseconds that the evaluation of a request may take.
+    fn max_evaluation_us(&self) -> u64 {
+        u64::MAX
     }
 
     /// The time, on the clock of [`Callers::now`], at which parked requests need a batch even if nothing is

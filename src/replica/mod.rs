@@ -78,9 +78,10 @@ mod runtime;
 mod test_machine;
 
 pub use machine::{
-    Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Position,
+    Account, Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Position,
     Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
+pub use raft::accounts::TimeShare;
 pub use raft::clock::GroupTime;
 pub use raft::history::HistoryLimits;
 pub use raft::member::BUSY_GRACE_MS;

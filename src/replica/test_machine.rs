@@ -136,8 +136,8 @@ impl StateMachine for TestMachine {
         Ok(Applied { effect, digest: None, needs_compaction: false })
     }
 
-    fn due(&self, _clock: u64) -> Option<Request> {
-        self.background.clone()
+    fn due(&self, _clock: u64) -> Vec<Request> {
+        Vec::from_iter(self.background.clone())
     }
 
     fn fork(&mut self) -> TestMachine {

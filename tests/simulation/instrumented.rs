@@ -308,8 +308,8 @@ impl StateMachine for Instrumented {
         self.keyspace.release_parked()
     }
 
-    fn due(&self, clock: u64) -> Option<TaggedRequest> {
-        self.keyspace.due(clock).map(TaggedRequest::from)
+    fn due(&self, clock: u64) -> Vec<TaggedRequest> {
+        self.keyspace.due(clock).into_iter().map(TaggedRequest::from).collect()
     }
 
     fn position(&self) -> Position {
@@ -428,6 +428,11 @@ impl Evaluator<Instrumented> for Batch<'_> {
         }
         self.record_woken(responses);
         is_evaluated
+    }
+
+    /// The simulated requests are small, and take no time. A high price makes their accounts wait for each other.
+    fn price_us(&self) -> u64 {
+        200 * self.unfrozen.as_ref().unwrap_or(&self.normal).price_us()
     }
 
     fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {

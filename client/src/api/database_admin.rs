@@ -111,6 +111,9 @@ pub struct DatabaseChange {
     /// Whether keys are evicted at the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub evict: Option<bool>,
+    /// See [`DatabasePolicy::max_transaction_ms`].
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    pub max_transaction_ms: Option<Option<u64>>,
     /// The ID of the group to keep it in.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub pinned_to: Option<Option<u32>>,
@@ -141,6 +144,7 @@ impl DatabaseChange {
         let policy = &mut settings.policy;
         policy.max_size = self.max_size.unwrap_or(policy.max_size);
         policy.evict = self.evict.unwrap_or(policy.evict);
+        policy.max_transaction_ms = self.max_transaction_ms.unwrap_or(policy.max_transaction_ms);
         policy.layout = self.layout.unwrap_or(policy.layout);
         settings
     }

@@ -25,6 +25,8 @@ pub struct DatabasePolicy {
     pub max_size: Option<u64>,
     /// Whether keys are evicted to stay within `max_size`. Otherwise, writes are rejected at the limit.
     pub evict: bool,
+    /// Lowers `--max-transaction-time` for the writes of this database. In milliseconds.
+    pub max_transaction_ms: Option<u64>,
     /// How the database is placed.
     pub layout: Layout,
     /// Whether the database is being dropped. It then accepts no new data.
@@ -84,6 +86,11 @@ pub struct DatabaseStatus {
     pub evicted_keys: u64,
     /// An estimate from a sample of the last ten seconds. It omits the clients of other separate masters.
     pub requests_per_second: u64,
+    /// The share of its group's time that its writes and its cleanup have taken in the last few seconds, in percent. If it
+    /// is spread, this is the largest share.
+    pub time_percent: u8,
+    /// Whether it wants more than its share, so that the writes of other databases are delayed.
+    pub holds_up_others: bool,
     /// Whether a write has been rejected at the limit in the last ten seconds.
     pub rejects_writes: bool,
     /// See [`WorkerReport::whole_uses`](super::WorkerReport::whole_uses).
@@ -91,6 +98,12 @@ pub struct DatabaseStatus {
 }
 
 impl DatabaseStatus {
+    /// Says that the database [holds up others](DatabaseStatus::holds_up_others), if it does.
+    pub fn time_warning(&self) -> Option<String> {
+        let (name, percent) = (self.label(), self.time_percent);
+        self.holds_up_others.then(|| format!("database {name} holds up others: it takes {percent}% of its group's time"))
+    }
+
     /// Returns how messages and commands refer to the database, such as `shop` or `7`.
     pub fn label(&self) -> String {
         self.settings.name.clone().unwrap_or_else(|| self.number.to_string())

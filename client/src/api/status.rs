@@ -117,6 +117,10 @@ pub struct WorkerReport {
     pub peers: usize,
     /// The databases whose writes it has rejected at their limit in the last ten seconds.
     pub full_databases: Vec<u8>,
+    /// On a leader, the [`DatabaseStatus::time_percent`] of each database that has any.
+    pub time_percents: BTreeMap<u8, u8>,
+    /// Those of them that [hold up others](DatabaseStatus::holds_up_others).
+    pub busy_databases: Vec<u8>,
     /// The requests per second of its clients, by database.
     pub request_rates: BTreeMap<u8, u64>,
     /// The epoch of the worker's topology.

@@ -111,6 +111,10 @@ pub fn check_settings(number: u8, settings: &DatabaseSettings) -> Result<(), Err
             "set one with --max-size, or turn eviction off with --no-evict",
         );
     }
+    // A shorter transaction is evaluated within a batch, whose budget is the same for all.
+    if policy.max_transaction_ms.is_some_and(|limit| limit < 100) {
+        return invalid("the time limit must be at least 100 ms", "to remove it, use --max-transaction-time none");
+    }
     if number > 0 && policy.layout != Layout::Auto {
         return invalid("every database but 0 is always whole", "omit --whole and --spread");
     }

@@ -1,12 +1,13 @@
 //! `catstore slowlog` and `catstore top`: show what makes a cluster slow.
 
 use crate::activity::top::keep_busiest;
-use crate::api::{ClusterView, SlowLog, SlowRequest, Subject, Top, TopRow};
+use crate::api::{DatabaseStatus, ClusterView, SlowLog, SlowRequest, Subject, Top, TopRow};
 use crate::clock::wall_clock_ms;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
 use crate::encoding::text::{self, or_dash};
 use crate::error::Result;
+use crate::client::Client;
 use std::collections::BTreeSet;
 
 const PHASE_COLUMNS: &str = "QUEUE\tEVALUATION\tFSYNC\tREPLICATION";
@@ -58,9 +59,9 @@ impl TopArgs {
         if self.json {
             output::write_json(&client.top()?)
         } else if self.once || !output::is_terminal() {
-            output::write(render_top(client.top()?, &client.cached_view()).as_bytes())
+            output::write(fetch_top(&client)?.as_bytes())
         } else {
-            output::refresh_every_second(|| client.top().map(|top| render_top(top, &client.cached_view())))
+            output::refresh_every_second(|| fetch_top(&client))
         }
     }
 }
@@ -118,24 +119,36 @@ fn render_slow_log(SlowLog { requests, unreachable }: &SlowLog, view: &ClusterVi
     out + &note_unreachable(unreachable)
 }
 
-fn render_top(top: Top, view: &ClusterView) -> String {
+fn fetch_top(client: &Client) -> Result<String> {
+    let top = client.top()?;
+    // The shares come from the masters, without which the rest is still useful.
+    let statuses = client.databases().unwrap_or_default();
+    Ok(render_top(top, &statuses, &client.cached_view()))
+}
+
+fn render_top(top: Top, statuses: &[DatabaseStatus], view: &ClusterView) -> String {
     let Top { total, databases, commands, keys, clients, findings, unreachable } = top;
     let mut out =
         format!("{:.1} requests/s in the last 10 seconds; times are averages per request\n", total.requests);
     out.extend(findings.iter().map(|finding| text::sanitize(finding) + "\n"));
+    out.extend(statuses.iter().filter_map(DatabaseStatus::time_warning).map(|warning| warning + "\n"));
     out += &note_unreachable(&unreachable);
     let row = |TopRow { subject, load }: &TopRow| {
         let subject = match subject {
             Subject::Command { command } => text::excerpt(command.as_bytes()),
             Subject::Key { db, key } => format!("{}\t{}", view.database_label(*db), text::excerpt(&key.0)),
-            Subject::Database { db } => view.database_label(*db),
+            Subject::Database { db } => {
+                let status = statuses.iter().find(|status| status.number == *db);
+                let share = or_dash(status.map(|status| format!("{}%", status.time_percent)));
+                format!("{share}\t{}", view.database_label(*db))
+            }
             Subject::Client { client } => text::excerpt(client.to_string().as_bytes()),
         };
         let phases = load.phases.to_array().map(|time_us| format_time(time_us as f64 / load.requests));
         format!("{:.1}\t{}\t{subject}", load.requests, phases.join("\t"))
     };
     for (title, mut rows) in
-        [("DB", databases), ("COMMAND", commands), ("DB\tKEY", keys), ("CLIENT", clients)]
+        [("TIME\tDB", databases), ("COMMAND", commands), ("DB\tKEY", keys), ("CLIENT", clients)]
     {
         keep_busiest(&mut rows, BUSIEST_ROWS, COSTLIEST_ROWS);
         out.push('\n');

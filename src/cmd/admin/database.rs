@@ -9,7 +9,7 @@ use crate::api::{
 };
 use crate::client::Client;
 use crate::cluster::topology::check_settings;
-use crate::cmd::options::{ClientArgs, parse_database, parse_size};
+use crate::cmd::options::{ClientArgs, parse_database, parse_duration, parse_size};
 use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
@@ -88,6 +88,9 @@ pub struct SetArgs {
     /// At the limit, reject writes
     #[arg(long, conflicts_with = "evict", group = "setting")]
     no_evict: bool,
+    /// Stop its transactions and scripts after this long, because the other writes of its group wait for them
+    #[arg(long, value_name = "DURATION|none", value_parser = parse_time_limit, group = "setting")]
+    max_transaction_time: Option<Limit>,
     /// Move it to this group, and keep it there
     #[arg(long, value_name = "NAME|IDX", group = "setting")]
     group: Option<String>,
@@ -142,7 +145,7 @@ pub struct DropArgs {
     common: CommonArgs,
 }
 
-/// A size in bytes, or no limit.
+/// A size in bytes or a time in milliseconds, or no limit.
 #[derive(Debug, Clone, Copy)]
 struct Limit(Option<u64>);
 
@@ -156,6 +159,14 @@ fn parse_limit(text: &str) -> Result<Limit, String> {
         return Err(format!("add a unit, as in {text}GiB, {text}MiB or {text}B"));
     }
     Ok(Limit(Some(bytes as u64)))
+}
+
+fn parse_time_limit(text: &str) -> Result<Limit, String> {
+    if text == "none" {
+        return Ok(Limit(None));
+    }
+    let time = parse_duration(text).map_err(|_| "expected a duration such as 500ms or 2s")?;
+    Ok(Limit(Some(time.as_millis().try_into().unwrap_or(u64::MAX))))
 }
 
 fn parse_name(text: &str) -> Result<String> {
@@ -276,6 +287,7 @@ impl SetArgs {
             name: self.name,
             max_size: self.max_size.map(|limit| limit.0),
             evict: (self.evict || self.no_evict).then_some(self.evict),
+            max_transaction_ms: self.max_transaction_time.map(|limit| limit.0),
             pinned_to: (group.is_some() || self.unpin).then_some(group),
             temporary_pin: false,
             layout: self.whole.then_some(Layout::Whole).or(self.spread.then_some(Layout::Spread)),

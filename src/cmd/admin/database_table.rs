@@ -8,8 +8,8 @@ const MAX_LISTED_GROUPS: usize = 4;
 
 pub fn render(databases: &[DatabaseStatus]) -> String {
     format_table(
-        "NAME\tNUMBER\tGROUP\tKEYS\tSIZE\tLIMIT\tREQUESTS/S\tNOTES",
-        &[1, 3, 4, 5, 6],
+        "NAME\tNUMBER\tGROUP\tKEYS\tSIZE\tLIMIT\tREQUESTS/S\tTIME\tNOTES",
+        &[1, 3, 4, 5, 6, 7],
         databases.iter().map(row),
     )
 }
@@ -21,31 +21,34 @@ pub fn render_without_placement(databases: &[DatabaseStatus]) -> String {
         format!("{name}\t{}\t{}\t{}", database.number, usage(database), policy_notes(database).join(", "))
     };
     format_table(
-        "NAME\tNUMBER\tKEYS\tSIZE\tLIMIT\tREQUESTS/S\tNOTES",
-        &[1, 2, 3, 4, 5],
+        "NAME\tNUMBER\tKEYS\tSIZE\tLIMIT\tREQUESTS/S\tTIME\tNOTES",
+        &[1, 2, 3, 4, 5, 6],
         databases.iter().map(row),
     )
 }
 
-/// Returns the cells from `KEYS` to `REQUESTS/S`.
+/// Returns the cells from `KEYS` to `TIME`.
 fn usage(database: &DatabaseStatus) -> String {
     let keys = or_dash(database.keys);
     let size = or_dash(database.bytes.map(format_bytes));
     let limit = or_dash(database.settings.policy.max_size.map(format_bytes));
-    format!("{keys}\t{size}\t{limit}\t{}", database.requests_per_second)
+    format!("{keys}\t{size}\t{limit}\t{}\t{}%", database.requests_per_second, database.time_percent)
 }
 
-fn policy_notes(database: &DatabaseStatus) -> Vec<&'static str> {
+fn policy_notes(database: &DatabaseStatus) -> Vec<String> {
+    let policy = database.settings.policy;
     let mut notes = Vec::new();
-    notes.extend(database.settings.policy.dropping.then_some("dropping"));
-    notes.extend(database.settings.policy.evict.then_some("evicts"));
+    notes.extend(policy.dropping.then(|| "dropping".to_owned()));
+    notes.extend(policy.evict.then(|| "evicts".to_owned()));
+    notes.extend(policy.max_transaction_ms.map(|limit| format!("transactions up to {limit} ms")));
     notes
 }
 
 fn row(database: &DatabaseStatus) -> String {
     let DatabaseStatus { number, settings, groups, .. } = database;
     let policy = settings.policy;
-    let mut notes = policy_notes(database);
+    let policy_notes = policy_notes(database);
+    let mut notes: Vec<&str> = policy_notes.iter().map(String::as_str).collect();
     notes.extend(settings.pinned_to.map(|group| if *groups == [group] { "pinned" } else { "moving" }));
     notes.extend(match policy.layout {
         Layout::Auto if database.whole_uses.is_empty() => None,

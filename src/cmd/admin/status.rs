@@ -516,6 +516,7 @@ fn databases(status: &MasterStatus) -> String {
         out += &format!("and {} more: catstore database list\n", others.len());
     }
     out.extend(by_size.iter().filter_map(limit_note));
+    out.extend(by_size.iter().filter_map(time_note));
     for group in &status.groups {
         let mut reports = status.workers.iter().filter_map(WorkerStatus::live_report);
         if let Some(report) = reports.find(|report| report.group == group.group && report.disk_full) {
@@ -523,6 +524,17 @@ fn databases(status: &MasterStatus) -> String {
         }
     }
     out
+}
+
+fn time_note(database: &DatabaseStatus) -> Option<String> {
+    let warning = database.time_warning()?;
+    let name = database.label();
+    Some(format!(
+        "{warning}\n  \
+         see what it runs: catstore top\n  \
+         stop its long scripts sooner: catstore database set {name} --max-transaction-time 1s\n  \
+         or move it: catstore database set {name} --group GROUP\n"
+    ))
 }
 
 fn limit_note(database: &DatabaseStatus) -> Option<String> {

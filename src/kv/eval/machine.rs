@@ -16,7 +16,7 @@ use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::replica::{
-    Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
+    Account, Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
     StateMachine, Ticket, parse_payload,
 };
 use crate::store::record::ValuePointer;
@@ -29,6 +29,9 @@ use std::sync::{Arc, OnceLock};
 
 /// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
 const CLEANUP_INTERVAL_MS: u64 = 1000;
+
+/// Beside other applications, a request or a step of cleanup yields after this fraction of the time of a batch.
+const SHORT_TURNS_PER_BATCH: u64 = 8;
 
 /// Returns the rows of a new group that owns `slots`.
 ///
@@ -129,11 +132,11 @@ impl StateMachine for Keyspace {
         let mut commands = request.transactions.iter().flat_map(|transaction| &transaction.commands);
         RequestClass {
             tenant: request.caller.tenant(),
+            account: request.payer().map(Account),
             bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
                 + commands.clone().count() * size_of::<Command>(),
             exclusive: commands.clone().any(Command::is_exclusive),
             runs_code: commands.any(|command| matches!(command, Command::Script(_) | Command::Function(_))),
-            restricted: request.caller.is_restricted(),
             internal: request.transactions.first().is_some_and(execute::is_internal),
         }
     }
@@ -160,8 +163,10 @@ impl StateMachine for Keyspace {
             self.hints.deletions.raise_floor(self.applied.counters.version);
         }
         let applied = self.pending.published(&self.applied);
+        let batch_time_us = applied.config.batch_time_us;
         let environment = Environment {
             view,
+            turn_us: if context.is_contended { batch_time_us / SHORT_TURNS_PER_BATCH } else { batch_time_us },
             applied,
             published_version: self.applied.counters.version,
             now: context.time.clock.max(applied.counters.clock),
@@ -260,6 +265,10 @@ impl StateMachine for Keyspace {
             self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= CLEANUP_INTERVAL_MS;
         // A promoted group may hold rows of slots that it no longer owns.
         (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
+    }
+
+    fn max_evaluation_us(&self) -> u64 {
+        self.applied.config.long.time_us
     }
 
     fn next_parked_deadline(&self) -> Option<u64> {

@@ -228,6 +228,7 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
         view: &*snapshot.view,
         applied,
         published_version: applied.counters.version,
+        turn_us: u64::MAX,
         now: if stale { logged_clock } else { clock.max(logged_clock) },
         wall_offset: applied.counters.wall_offset,
         stale,

@@ -7,6 +7,7 @@ use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
 use crate::kv::txn::clients::receipts::ReceiptId;
 use crate::kv::types::command::Command;
+use crate::kv::types::internal::InternalCommand;
 use crate::kv::types::string::StringCommand;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smallvec::{SmallVec, smallvec};
@@ -54,6 +55,16 @@ impl Request {
     /// Creates a request that a node issues itself, such as a migration step.
     pub fn internal(command: impl Into<Command>) -> Request {
         Request::single(Caller::admin(), Transaction::single(command))
+    }
+
+    /// Returns the database whose application pays for the request, unless the request must never wait for a share.
+    pub fn payer(&self) -> Option<u8> {
+        let first = self.transactions.first()?;
+        match first.commands[..] {
+            [Command::Internal(InternalCommand::CleanDatabase(database))] => Some(database),
+            [Command::Internal(_) | Command::Resolve(_)] => None,
+            _ => Some(self.caller.own_database().unwrap_or_else(|| first.database_of_keys())),
+        }
     }
 
     /// Returns whether all transactions are read-only.

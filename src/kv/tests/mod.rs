@@ -391,6 +391,7 @@ fn environment(snapshot: &Snapshot) -> Environment<'_> {
         view: &*snapshot.view,
         applied: &snapshot.published,
         published_version: 0,
+        turn_us: u64::MAX,
         now: 0,
         wall_offset: 0,
         stale: false,

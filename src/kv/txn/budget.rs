@@ -12,6 +12,9 @@ use std::cell::Cell;
 const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
+/// What to do about a transaction that has reached its time limit.
+pub const TIME_HINT: &str = "do less work at a time, or raise --max-transaction-time of the database or on every node";
+
 /// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
 const INTERNAL: Limits = Limits {
     rows: u64::MAX,
@@ -230,13 +233,8 @@ impl<'a> Budget<'a> {
         let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
         self.exceeded(
             Error::new(ErrorCode::RequestTooLarge, detail),
-            &self.hint("read less at a time", "size"),
+            &size_hint("read less at a time"),
         )
-    }
-
-    /// Adds the option that raises a limit to `advice`.
-    pub fn hint(&self, advice: &str, limit: &str) -> String {
-        format!("{advice}, or raise --max-transaction-{limit} on every node")
     }
 
     pub fn charge_message(&self, message: &Message) -> Result<(), Failure> {
@@ -273,7 +271,7 @@ impl<'a> Budget<'a> {
         };
         self.exceeded(
             Error::new(ErrorCode::RequestTooLarge, detail),
-            &self.hint("split it into smaller ones", "size"),
+            &size_hint("split it into smaller ones"),
         )
     }
 
@@ -284,10 +282,15 @@ impl<'a> Budget<'a> {
         let limit = self.time_us.get() / 1000;
         let detail = format!("the transaction did not finish within {limit} ms");
         let error = Error::new(ErrorCode::RequestTooLarge, detail).outcome(ErrorOutcome::NothingWritten);
-        Err(self.exceeded(error, &self.hint("split it into smaller ones", "time")))
+        Err(self.exceeded(error, TIME_HINT))
     }
 
     fn exceeded(&self, error: Error, hint: &str) -> Failure {
         if self.reduced { Failure::NeedsFullBudget } else { Failure::Abort(error.hint(hint)) }
     }
+}
+
+/// Adds the option that raises the size limit of a transaction to `advice`.
+pub fn size_hint(advice: &str) -> String {
+    format!("{advice}, or raise --max-transaction-size on every node")
 }

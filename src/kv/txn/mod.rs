@@ -19,7 +19,7 @@ pub mod strings;
 pub mod verify;
 mod whole;
 
-pub use budget::Budget;
+pub use budget::{Budget, TIME_HINT, size_hint};
 pub use clients::deletions::DeletionHistory;
 pub use clients::scan_cursors::ScanCursors;
 pub use config::{
@@ -59,6 +59,8 @@ pub struct Environment<'a> {
     pub applied: &'a Published,
     /// The version that readers see. It is lower than that of `applied` if `view` includes entries that may yet be lost.
     pub published_version: u64,
+    /// The microseconds after which a request begins no further transaction, and a step of cleanup ends.
+    pub turn_us: u64,
     /// The current time on the group clock.
     pub now: u64,
     /// How far the wall clock is ahead of `now`.

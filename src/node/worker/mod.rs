@@ -395,6 +395,13 @@ impl Worker {
             cross_slot_error: router.cross_slot_error(),
             peers: if self.shared.is_server() { self.configured_masters().len() } else { 0 },
             full_databases: published.map(|state| full_databases(&state.config)).unwrap_or_default(),
+            time_percents: stats.time_shares.iter().map(|share| (share.account.0, share.percent)).collect(),
+            busy_databases: stats
+                .time_shares
+                .iter()
+                .filter(|share| share.holds_up_others)
+                .map(|share| share.account.0)
+                .collect(),
             request_rates: self.shared.request_rates.lock().clone(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),

@@ -1,5 +1,6 @@
 //! The deterministic core of a member. It uses no threads, clocks or sockets, so the simulator runs it unchanged.
 
+pub mod accounts;
 pub mod change;
 pub mod churn;
 pub mod clock;

@@ -8,13 +8,14 @@
 //!
 //! A request that exceeds [`Effort::Heavy`] moves to the long lane, whose requests take turns with batches.
 //!
-//! A slow request of a restricted caller is followed by a *cooldown*, during which the heavy and the long lane skip all
-//! restricted callers.
+//! The lanes only decide the order. [`Accounts`] decide how much time each application gets across all of them, and the
+//! requests of an overdrawn account stay in the queue.
 
+use super::accounts::Accounts;
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::limits::is_within_share;
-use crate::replica::machine::{Callers, Effort, Evaluator, RequestClass, StateMachine, Ticket};
+use crate::replica::machine::{Account, Callers, Effort, Evaluator, RequestClass, StateMachine, Ticket};
 use crate::system::scale_to_memory;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -60,14 +61,21 @@ const LIGHT: usize = 1;
 const HEAVY: usize = 2;
 const LONG: usize = 3;
 
-/// A restricted request that takes at least this many milliseconds is followed by a cooldown of half its duration.
-const SLOW_REQUEST_MS: u64 = 50;
+/// A request in a batch pays for at most this many microseconds of evaluation. Its budget is lower, so the rest was a stall.
+const MAX_BATCH_CHARGE_US: u64 = 200_000;
 
-/// [`RequestClass::tenant`] and [`RequestClass::runs_code`].
-type FlowId = (Tenant, bool);
+/// The requests of a lane that are served in the order of their arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FlowId {
+    tenant: Tenant,
+    account: Option<Account>,
+    runs_code: bool,
+}
 
-fn flow_id(class: &RequestClass) -> FlowId {
-    (class.tenant, class.runs_code)
+impl FlowId {
+    fn of(class: &RequestClass) -> FlowId {
+        FlowId { tenant: class.tenant, account: class.account, runs_code: class.runs_code }
+    }
 }
 
 /// A request waiting to be evaluated. Times are in milliseconds of the monotonic clock.
@@ -84,6 +92,12 @@ pub struct Queued<R> {
 }
 
 impl<R> Queued<R> {
+    fn leave(&self, accounts: &mut Accounts) {
+        if let Some(account) = self.class.account {
+            accounts.dequeue(account, self.ticket.is_some());
+        }
+    }
+
     /// Evaluates the request like [`Evaluator::evaluate_or_park`], and tells its response about the earlier attempts.
     pub fn evaluate<M: StateMachine<Request = R>>(
         &self,
@@ -137,8 +151,6 @@ struct Lane<R> {
     flows: BTreeMap<FlowId, Flow<R>>,
     /// The virtual start time of the last request served, in microseconds of evaluation time. New flows start here.
     virtual_time: u64,
-    /// Whether the lane skips restricted callers.
-    is_cooling_down: bool,
     len: usize,
     bytes: usize,
     max_bytes: usize,
@@ -151,7 +163,6 @@ impl<R> Lane<R> {
         Lane {
             flows: BTreeMap::new(),
             virtual_time: 0,
-            is_cooling_down: false,
             len: 0,
             bytes: 0,
             max_bytes,
@@ -161,7 +172,8 @@ impl<R> Lane<R> {
 
     /// Whether a request fits. The first request of an empty lane may exceed its size limit.
     fn has_capacity(&self, class: &RequestClass, max_requests: usize) -> bool {
-        let flows = self.flows.range((class.tenant, false)..=(class.tenant, true));
+        let first = FlowId { tenant: class.tenant, account: None, runs_code: false };
+        let flows = self.flows.range(first..).take_while(|(id, _)| id.tenant == class.tenant);
         let (len, bytes) =
             flows.fold((0, 0), |(len, bytes), (_, flow)| (len + flow.requests.len(), bytes + flow.bytes));
         let free_bytes = self.max_bytes.saturating_sub(self.bytes);
@@ -170,9 +182,12 @@ impl<R> Lane<R> {
                 && is_within_share(class.tenant, bytes, class.bytes, free_bytes)
     }
 
-    fn push(&mut self, queued: Queued<R>) {
+    fn push(&mut self, queued: Queued<R>, accounts: &mut Accounts) {
+        if let Some(account) = queued.class.account {
+            accounts.enqueue(account, queued.arrival);
+        }
         let empty = || Flow { requests: VecDeque::new(), bytes: 0, start: self.virtual_time };
-        let flow = self.flows.entry(flow_id(&queued.class)).or_insert_with(empty);
+        let flow = self.flows.entry(FlowId::of(&queued.class)).or_insert_with(empty);
         flow.start = flow.start.max(self.virtual_time);
         self.len += 1;
         self.bytes += queued.class.bytes;
@@ -181,14 +196,19 @@ impl<R> Lane<R> {
     }
 
     /// The flows that may be served now.
-    fn ready_flows(&self) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
-        let is_ready = |next: &Queued<R>| !self.is_cooling_down || !next.class.restricted;
-        self.flows.iter().filter(move |(_, flow)| flow.requests.front().is_some_and(is_ready))
+    fn ready_flows(&self, accounts: &Accounts) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
+        self.flows.iter().filter(|(id, flow)| {
+            !flow.requests.is_empty() && id.account.is_none_or(|account| !accounts.is_overdrawn(account))
+        })
+    }
+
+    fn is_ready(&self, accounts: &Accounts) -> bool {
+        self.len > 0 && self.ready_flows(accounts).next().is_some()
     }
 
     /// Removes the next request, unless it is exclusive and `allow_exclusive` is false.
-    fn pop(&mut self, allow_exclusive: bool) -> Option<Queued<R>> {
-        let id = *self.ready_flows().min_by_key(|(_, flow)| flow.start)?.0;
+    fn pop(&mut self, allow_exclusive: bool, accounts: &mut Accounts) -> Option<Queued<R>> {
+        let id = *self.ready_flows(accounts).min_by_key(|(_, flow)| flow.start)?.0;
         let flow = self.flows.get_mut(&id)?;
         if flow.requests.front()?.class.exclusive && !allow_exclusive {
             return None;
@@ -198,6 +218,7 @@ impl<R> Lane<R> {
         self.virtual_time = self.virtual_time.max(flow.start);
         self.len -= 1;
         self.bytes -= queued.class.bytes;
+        queued.leave(accounts);
         Some(queued)
     }
 
@@ -214,7 +235,7 @@ impl<R> Lane<R> {
         self.flows.retain(|_, flow| !flow.requests.is_empty() || is_busy && flow.start > self.virtual_time);
     }
 
-    fn retain(&mut self, keep: &mut impl FnMut(&Queued<R>) -> bool) {
+    fn retain(&mut self, accounts: &mut Accounts, keep: &mut impl FnMut(&Queued<R>) -> bool) {
         for Flow { requests, bytes, .. } in self.flows.values_mut() {
             requests.retain(|queued| {
                 let is_kept = keep(queued);
@@ -222,6 +243,7 @@ impl<R> Lane<R> {
                     self.len -= 1;
                     self.bytes -= queued.class.bytes;
                     *bytes -= queued.class.bytes;
+                    queued.leave(accounts);
                 }
                 is_kept
             });
@@ -235,7 +257,7 @@ type Responses<M> = Vec<(Ticket, Result<<M as StateMachine>::Response>)>;
 pub struct FairQueue<M: StateMachine> {
     lanes: [Lane<M::Request>; 4],
     limits: QueueLimits,
-    cooldown_until: u64,
+    pub accounts: Accounts,
     /// Whether a long request has been evaluated since the last batch.
     is_turn_of_batch: bool,
 }
@@ -244,7 +266,7 @@ impl<M: StateMachine> FairQueue<M> {
     pub fn new(limits: QueueLimits) -> FairQueue<M> {
         let mut lanes = [limits.max_heavy_bytes; 4].map(Lane::new);
         lanes[LIGHT].max_bytes = limits.max_light_bytes;
-        FairQueue { lanes, limits, cooldown_until: 0, is_turn_of_batch: false }
+        FairQueue { lanes, limits, accounts: Accounts::default(), is_turn_of_batch: false }
     }
 
     pub fn len(&self) -> usize {
@@ -258,26 +280,12 @@ impl<M: StateMachine> FairQueue<M> {
 
     /// Whether [`FairQueue::fill`] or [`FairQueue::pop_long`] would find a request.
     pub fn is_ready(&self) -> bool {
-        self.lanes.iter().any(|lane| lane.ready_flows().next().is_some())
-    }
-
-    /// Ends the cooldown if it has elapsed.
-    pub fn end_cooldown_if_due(&mut self, now: u64) {
-        for lane in &mut self.lanes[HEAVY..] {
-            lane.is_cooling_down = now < self.cooldown_until;
-        }
-    }
-
-    fn cool_down_if_slow(&mut self, class: &RequestClass, now: u64, duration_ms: u64) {
-        if class.restricted && duration_ms >= SLOW_REQUEST_MS {
-            self.cooldown_until = now + duration_ms / 2;
-            self.end_cooldown_if_due(now);
-        }
+        self.lanes.iter().any(|lane| lane.is_ready(&self.accounts))
     }
 
     /// Whether the long lane has a request, and the other lanes have none or have had their turn.
     pub fn is_turn_of_long(&self) -> bool {
-        let is_ready = |lane: &Lane<M::Request>| lane.ready_flows().next().is_some();
+        let is_ready = |lane: &Lane<M::Request>| lane.is_ready(&self.accounts);
         is_ready(&self.lanes[LONG]) && !(self.is_turn_of_batch && self.lanes[..LONG].iter().any(is_ready))
     }
 
@@ -291,27 +299,44 @@ impl<M: StateMachine> FairQueue<M> {
             return None;
         }
         loop {
-            let queued = self.lanes[LONG].pop(true)?;
+            let queued = self.lanes[LONG].pop(true, &mut self.accounts)?;
             if !cutoff.excludes(&queued) {
                 self.is_turn_of_batch = true;
+                if let Some(account) = queued.class.account {
+                    self.accounts.begin_long(account);
+                }
                 return Some(queued);
             }
             reject(rejected, queued.ticket, deadline_exceeded());
         }
     }
 
-    /// Accounts for the evaluation of the request that [`FairQueue::pop_long`] returned last.
-    pub fn charge_long(&mut self, class: &RequestClass, started: u64, now: u64) {
-        let duration_ms = now.saturating_sub(started);
-        self.lanes[LONG].charge(flow_id(class), 1000 * duration_ms);
+    /// Accounts for the evaluation of the request that [`FairQueue::pop_long`] returned last. `price_us` is its
+    /// [`Evaluator::price_us`].
+    pub fn charge_long(&mut self, class: &RequestClass, started: u64, now: u64, price_us: u64) {
+        self.lanes[LONG].charge(FlowId::of(class), 1000 * now.saturating_sub(started) + price_us);
         self.lanes[LONG].forget_idle_flows();
-        self.cool_down_if_slow(class, now, duration_ms);
+        self.accounts.end_long(started);
+        if let Some(account) = class.account {
+            self.accounts.charge(account, price_us);
+        }
     }
 
-    /// Whether background work is already queued.
-    pub fn has_background_work(&self) -> bool {
-        let mut requests = self.lanes[INTERNAL].flows.values().flat_map(|flow| &flow.requests);
-        requests.any(|queued| queued.ticket.is_none())
+    /// Queues a step of background work, unless its account already has one in the queue.
+    pub fn push_background(&mut self, request: M::Request, now: u64) {
+        let class = RequestClass { internal: true, ..M::classify(&request) };
+        let flow = self.lanes[INTERNAL].flows.get(&FlowId::of(&class));
+        if flow.is_some_and(|flow| flow.requests.iter().any(|queued| queued.ticket.is_none())) {
+            return;
+        }
+        let request = Arc::new(request);
+        let queued = Queued { ticket: None, request, class, arrival: now, deadline: u64::MAX, abandoned_us: 0 };
+        self.push_to(INTERNAL, queued, &mut Vec::new());
+    }
+
+    /// Returns the number of queued requests that come from the cluster itself.
+    pub fn internal_len(&self) -> usize {
+        self.lanes[INTERNAL].len
     }
 
     /// Queues a request, or rejects it with `Overloaded`.
@@ -328,7 +353,7 @@ impl<M: StateMachine> FairQueue<M> {
     fn push_to(&mut self, lane: usize, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
         let lane = &mut self.lanes[lane];
         if lane.has_capacity(&queued.class, self.limits.max_requests) {
-            lane.push(queued);
+            lane.push(queued, &mut self.accounts);
         } else {
             reject(rejected, queued.ticket, overloaded("writes are waiting for a quorum"));
         }
@@ -346,7 +371,7 @@ impl<M: StateMachine> FairQueue<M> {
 
     fn remove(&mut self, reason: impl Fn(&Queued<M::Request>) -> Option<Error>, rejected: &mut Responses<M>) {
         for lane in &mut self.lanes {
-            lane.retain(&mut |queued| {
+            lane.retain(&mut self.accounts, &mut |queued| {
                 reason(queued).map(|error| reject(rejected, queued.ticket, error)).is_none()
             });
         }
@@ -367,17 +392,18 @@ impl<M: StateMachine> FairQueue<M> {
         let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
         let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
         // The requests that a long transaction has unblocked come before those that arrived while it ran.
-        let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && batch.resume_parked(&mut callers);
+        let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && self.resume_parked(batch, &mut callers);
 
         // Take requests from one lane after another until the batch closes.
         let mut attempts = 0;
         let mut is_empty = !has_resumed;
         let mut is_closed = has_resumed && batch.is_full();
         let mut finished_us = elapsed_us();
+        let mut total_price_us = batch.price_us();
         for lane in order {
             let effort = if lane == LIGHT { Effort::Light } else { Effort::Heavy };
             let attempts_before = attempts;
-            while !is_closed && let Some(mut queued) = self.lanes[lane].pop(is_empty) {
+            while !is_closed && let Some(mut queued) = self.lanes[lane].pop(is_empty, &mut self.accounts) {
                 if cutoff.excludes(&queued) {
                     reject(rejected, queued.ticket, deadline_exceeded());
                     continue;
@@ -385,17 +411,15 @@ impl<M: StateMachine> FairQueue<M> {
                 attempts += 1;
                 is_closed = queued.class.exclusive || attempts >= self.limits.max_batch_requests;
                 let is_evaluated = queued.evaluate(batch, effort, &mut callers);
-                // Charge the time to the request's flow, even if the evaluation was abandoned.
+
+                // Charge the request's flow and account, even if the evaluation was abandoned.
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
-                let id = flow_id(&queued.class);
                 let duration_us = finished_us.saturating_sub(started_us);
-                self.lanes[lane].charge(id, duration_us);
-                if lane == HEAVY {
-                    self.cool_down_if_slow(
-                        &queued.class,
-                        cutoff.now + finished_us / 1000,
-                        duration_us / 1000,
-                    );
+                let earlier_price_us = std::mem::replace(&mut total_price_us, batch.price_us());
+                let cost_us = duration_us.min(MAX_BATCH_CHARGE_US) + total_price_us.saturating_sub(earlier_price_us);
+                self.lanes[lane].charge(FlowId::of(&queued.class), cost_us);
+                if let Some(account) = queued.class.account {
+                    self.accounts.charge(account, cost_us);
                 }
                 if is_evaluated {
                     is_empty = false;
@@ -410,11 +434,20 @@ impl<M: StateMachine> FairQueue<M> {
             lane.forget_idle_flows();
             lane.skipped = if attempts == attempts_before && lane.len > 0 { lane.skipped + 1 } else { 0 };
         }
-        let has_woken = batch.resume_parked(&mut callers);
+        let has_woken = self.resume_parked(batch, &mut callers);
         if is_empty && !has_woken {
             return None;
         }
         Some(callers.responses)
+    }
+
+    /// Parked requests do not wait for their accounts, because they have waited in the queue before.
+    fn resume_parked(&mut self, batch: &mut impl Evaluator<M>, callers: &mut Callers<'_, M::Response>) -> bool {
+        let has_resumed = batch.resume_parked(callers);
+        for (account, cost_us) in batch.take_parked_costs() {
+            self.accounts.charge(account, cost_us.min(MAX_BATCH_CHARGE_US));
+        }
+        has_resumed
     }
 }
 
@@ -433,154 +466,6 @@ pub fn overloaded(what: &str) -> Error {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::replica::machine::Proposal;
-    use crate::replica::test_machine::{Reply, Request, TestMachine, put};
-
-    /// A batch with capacity for a number of cheap requests. A deletion is expensive and fills it.
-    struct Budget(usize);
-
-    impl Evaluator<TestMachine> for Budget {
-        fn evaluate(&mut self, request: &Request, effort: Effort) -> Option<Reply> {
-            self.0 = match (request, effort) {
-                (Request::Delete(_), Effort::Light) => return None,
-                (Request::Delete(_), Effort::Heavy) => 0,
-                _ => self.0 - 1,
-            };
-            Some(Reply::Absent)
-        }
-
-        fn is_full(&self) -> bool {
-            self.0 == 0
-        }
-
-        fn finish(self) -> Result<Proposal> {
-            Ok(Proposal::default())
-        }
-    }
-
-    type Queue = FairQueue<TestMachine>;
-
-    /// Returns whether the request was accepted.
-    fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass) -> bool {
-        let mut rejected = Vec::new();
-        queue.push(
-            Queued {
-                ticket: Some(ticket),
-                request: request.into(),
-                class,
-                arrival: 0,
-                deadline: 1000,
-                abandoned_us: 0,
-            },
-            &mut rejected,
-        );
-        rejected.is_empty()
-    }
-
-    fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
-        // Newly queued requests must not be rejected, even though the margin exceeds their timeouts.
-        let cutoff = Cutoff { now: 0, margin: 5000, min_deadline: 0, is_cancelled: &|_| false };
-        let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
-        responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
-    }
-
-    fn flow(flow: u64) -> RequestClass {
-        RequestClass { tenant: Tenant(flow), ..RequestClass::default() }
-    }
-
-    #[test]
-    fn flows_take_turns_across_batches() {
-        let mut queue = Queue::new(QueueLimits::default());
-        for ticket in [10, 11, 12, 13, 20, 21, 30] {
-            push(&mut queue, ticket, put("A"), flow(ticket / 10));
-        }
-        assert_eq!(next_batch(&mut queue, 2), [10, 20]);
-        assert_eq!(next_batch(&mut queue, 9), [30, 11, 21, 12, 13]);
-    }
-
-    /// Evaluates one request, which takes `duration_us`.
-    fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
-        let cutoff = Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false };
-        let elapsed = std::cell::Cell::new(0);
-        queue.end_cooldown_if_due(now);
-        let responses =
-            queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
-        responses.map(|responses| responses[0].0)
-    }
-
-    #[test]
-    fn flows_get_equal_time_rather_than_equal_turns() {
-        let mut queue = Queue::new(QueueLimits::default());
-        for ticket in [10, 11, 20, 21, 22, 23] {
-            push(&mut queue, ticket, put("A"), flow(ticket / 10));
-        }
-        let order = [1000, 400, 400, 400, 1, 1].map(|duration_us| next_request(&mut queue, 0, duration_us));
-        assert_eq!(order, [10, 20, 21, 22, 11, 23].map(Some));
-    }
-
-    #[test]
-    fn flow_whose_requests_expire_is_still_charged_for_its_time() {
-        let mut queue = Queue::new(QueueLimits::default());
-        for ticket in [10, 11, 20] {
-            push(&mut queue, ticket, put("A"), flow(ticket / 10));
-        }
-        assert_eq!(next_request(&mut queue, 0, 1000), Some(10));
-        queue.expire(
-            &Cutoff { now: 0, margin: 0, min_deadline: 0, is_cancelled: &|ticket| ticket == 11 },
-            &mut Vec::new(),
-        );
-        push(&mut queue, 12, put("A"), flow(1));
-        assert_eq!(next_request(&mut queue, 0, 1), Some(20));
-    }
-
-    #[test]
-    fn restricted_client_code_is_paused_after_a_slow_request() {
-        let mut queue = Queue::new(QueueLimits::default());
-        let heavy = |id, runs_code| RequestClass { bytes: 1 << 20, runs_code, restricted: true, ..flow(id) };
-        for ticket in [10, 11, 20] {
-            push(&mut queue, ticket, put("A"), heavy(ticket / 10, true));
-        }
-        assert_eq!(next_request(&mut queue, 0, 500_000), Some(10));
-        assert!(!queue.is_ready());
-        push(&mut queue, 30, put("A"), RequestClass { restricted: false, ..heavy(3, true) });
-        let order = [500, 749, 750, 750].map(|now| next_request(&mut queue, now, 1));
-        assert_eq!(order, [Some(30), None, Some(20), Some(11)]);
-    }
-
-    #[test]
-    fn cheap_and_expensive_requests_do_not_starve_each_other() {
-        let mut queue = Queue::new(QueueLimits::default());
-        for ticket in 100..200 {
-            push(&mut queue, ticket, Request::Delete("A".into()), flow(0));
-        }
-        push(&mut queue, 0, put("A"), flow(0));
-        assert_eq!(next_batch(&mut queue, 2), [0, 100]);
-        for ticket in 1..10 {
-            push(&mut queue, ticket, put("A"), flow(0));
-        }
-        let batches = [(); 4].map(|()| next_batch(&mut queue, 2));
-        assert_eq!(batches, [vec![1, 2], vec![101], vec![3, 4], vec![102]]);
-    }
-
-    #[test]
-    fn exclusive_requests_run_alone_and_alternate_with_clients() {
-        let mut queue = Queue::new(QueueLimits::default());
-        let exclusive = RequestClass { exclusive: true, ..flow(0) };
-        push(&mut queue, 1, put("A"), flow(0));
-        push(&mut queue, 2, Request::Clear, exclusive);
-        for ticket in [3, 4] {
-            push(&mut queue, ticket, put("A"), RequestClass { internal: true, ..exclusive });
-        }
-        assert_eq!([(); 4].map(|()| next_batch(&mut queue, 9)), [[3], [1], [2], [4]]);
-    }
-
-    #[test]
-    fn large_requests_of_one_flow_do_not_crowd_out_others() {
-        let mut queue = Queue::new(QueueLimits { max_heavy_bytes: 4 << 20, ..QueueLimits::default() });
-        let mut accepts = |id, bytes| push(&mut queue, 1, put("A"), RequestClass { bytes, ..flow(id) });
-        assert_eq!([1, 1, 1, 1, 0, 0].map(|id| accepts(id, 1 << 20)), [true, true, true, false, true, false]);
-        assert!(accepts(1, 100));
-    }
-}
+mod fairness_tests;
+#[cfg(test)]
+mod tests;

@@ -8,6 +8,7 @@ use crate::api::{Quarantine, RaftRole, SnapshotProgress};
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine};
+use crate::replica::raft::accounts::TimeShare;
 use crate::replica::raft::core::Status;
 use crate::replica::raft::handover::Health;
 use crate::replica::raft::queue::QueueLimits;
@@ -68,6 +69,8 @@ pub struct ReplicaStats {
     pub commands: u64,
     /// Requests and reads that are currently queued.
     pub queue: u64,
+    /// How the applications have recently shared this member's time as the leader.
+    pub time_shares: Vec<TimeShare>,
     /// The size of the Raft log on disk.
     pub log_bytes: u64,
     /// Corrupt values that were repaired from another member.

@@ -25,7 +25,7 @@ use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::replica::{
-    BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
+    Account, BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
     parse_payload,
 };
 use crate::store::keys;
@@ -36,6 +36,11 @@ use std::sync::atomic::Ordering;
 const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
 /// A long transaction is logged if it takes this many microseconds.
 const LOGGED_EVALUATION_US: u64 = 1_000_000;
+
+/// What an application pays for each row and byte that it writes, in nanoseconds. Every replica has to log, apply and compact
+/// them, and that time cannot be measured for one request.
+const ROW_PRICE_NS: u64 = 3000;
+const BYTE_PRICE_NS: u64 = 8;
 
 /// The transactions that are being evaluated into one log entry. Each sees the effects of the earlier ones.
 pub struct Batch<'a> {
@@ -55,6 +60,9 @@ pub struct Batch<'a> {
     /// Whether the last transaction had an effect that its receipt must show, unless it failed.
     had_effect: bool,
     work_bytes: u64,
+    written_rows: u64,
+    /// See [`Evaluator::take_parked_costs`].
+    parked_costs: Vec<(Account, u64)>,
     /// Set by a transaction that requires a separate log entry.
     sealed: bool,
     storage_failure: Option<Error>,
@@ -92,6 +100,8 @@ impl<'a> Batch<'a> {
             has_effects: false,
             had_effect: false,
             work_bytes: 0,
+            written_rows: 0,
+            parked_costs: Vec::new(),
             sealed: false,
             storage_failure: None,
             messages: Vec::new(),
@@ -188,6 +198,7 @@ impl<'a> Batch<'a> {
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
         }
+        self.written_rows += self.overlay.pending_row_count();
         self.overlay.commit().map_err(Failure::Storage)?;
         self.state.counters = changes.counters;
         if let Some(slots) = changes.slots {
@@ -368,8 +379,19 @@ impl<'a> Batch<'a> {
             Effort::Long => {
                 let limits = config.long;
                 let written_bytes = limits.written_bytes.min(self.max_effect_bytes);
-                Budget::full(Limits { written_bytes, ..limits }, self.elapsed_us)
+                let time_us = limits.time_us.min(self.time_limit_us(request));
+                Budget::full(Limits { written_bytes, time_us, ..limits }, self.elapsed_us)
             }
+        }
+    }
+
+    /// Returns the time limit that the operator has set for the database of `request`. A restore must not fail because of it.
+    fn time_limit_us(&self, request: &Request) -> u64 {
+        let is_load = request.transactions.iter().all(|transaction| sizes::is_exempt(&request.caller, transaction));
+        let limit_ms = request.payer().and_then(|database| self.state.control.policy(database).max_transaction_ms);
+        match limit_ms {
+            Some(limit_ms) if !is_load => limit_ms.saturating_mul(1000),
+            _ => u64::MAX,
         }
     }
 
@@ -412,6 +434,7 @@ impl<'a> Batch<'a> {
         let mut channel_bytes = 0;
         let mut memory = None;
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
+        let turn_end_us = now_us.saturating_add(self.environment.turn_us);
         let mut receipt = request.receipt.map(Receipt::new);
         for transaction in &request.transactions {
             // Stop once the batch or the response is full. The router submits the rest again.
@@ -420,7 +443,7 @@ impl<'a> Batch<'a> {
             let has_capacity = if is_first {
                 self.overlay.committed_bytes() < config.batch_bytes || !self.has_effects
             } else {
-                !self.is_full_at(now_us)
+                !self.is_full_at(now_us) && now_us < turn_end_us
             };
             let is_response_full = reply_bytes > reply_target
                 || channel_bytes >= MAX_CHANNEL_BYTES
@@ -526,6 +549,14 @@ impl Evaluator<Keyspace> for Batch<'_> {
 
     fn resume_parked(&mut self, callers: &mut Callers<'_, Response>) -> bool {
         self.wake_deferred(callers)
+    }
+
+    fn take_parked_costs(&mut self) -> Vec<(Account, u64)> {
+        std::mem::take(&mut self.parked_costs)
+    }
+
+    fn price_us(&self) -> u64 {
+        (ROW_PRICE_NS * self.written_rows + BYTE_PRICE_NS * self.overlay.committed_bytes() as u64) / 1000
     }
 
     fn is_full(&self) -> bool {

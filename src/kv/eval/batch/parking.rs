@@ -12,7 +12,7 @@ use crate::kv::eval::response::{Response, Stop};
 use crate::kv::eval::waiters::{Candidate, QueueId};
 use crate::kv::model::{Failure, Outcome};
 use crate::kv::types::command::Command;
-use crate::replica::{Callers, Effort, Evaluator, Ticket};
+use crate::replica::{Account, Callers, Effort, Evaluator, Ticket};
 
 /// Maximum number of unsuccessful waiter evaluations per batch. The limit applies separately to the evaluations
 /// that follow a transaction and to those at the end of the batch.
@@ -98,7 +98,11 @@ impl Batch<'_> {
             let waiters = &mut self.hints.waiters;
             waiters.deferred.extend(waiters.signaled.drain(..));
             let Some(queue) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
+            let account = Account(queue.0.database());
+            let before_us = (self.elapsed_us)().saturating_add(self.price_us());
             self.serve_queue(queue, Effort::Heavy, &mut is_first, callers);
+            let after_us = (self.elapsed_us)().saturating_add(self.price_us());
+            self.parked_costs.push((account, after_us.saturating_sub(before_us)));
         }
         let expired = std::iter::from_fn(|| self.hints.waiters.pop_expired(callers.now)).take(MAX_EXPIRIES);
         callers.responses.extend(expired.map(|(rank, ticket)| (ticket, blocked(rank, None))));

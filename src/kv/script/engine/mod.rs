@@ -12,7 +12,7 @@ use super::{Program, SCRIPT_REJECTED, Script, ScriptCommand, ScriptDigest, conve
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{CommandError, Failure, Reply};
-use crate::kv::txn::{ScriptHandler, Txn};
+use crate::kv::txn::{ScriptHandler, TIME_HINT, Txn, size_hint};
 use bytes::Bytes;
 use foldhash::HashMap;
 use mlua::{Function, Lua, LuaOptions, StdLib};
@@ -261,11 +261,11 @@ fn exceeded(reason: Stopped, txn: &Txn<'_>) -> Failure {
         }
         Stopped::Memory => (
             format!("a script may use at most {} MiB of memory", limits.script_bytes >> 20),
-            txn.budget.hint(advice, "size"),
+            size_hint(advice),
         ),
         Stopped::Time | Stopped::Aborted => {
-            let time_ms = txn.config().long.time_us / 1000;
-            (format!("a script must finish within {time_ms} ms"), txn.budget.hint(advice, "time"))
+            let time_ms = limits.time_us / 1000;
+            (format!("a script must finish within {time_ms} ms"), TIME_HINT.to_owned())
         }
     };
     let error = Error::new(ErrorCode::RequestTooLarge, limit).outcome(ErrorOutcome::NothingWritten);

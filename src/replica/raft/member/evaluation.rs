@@ -11,6 +11,7 @@ use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::replica::machine::{
     BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
 };
+use crate::replica::raft::accounts::TimeShare;
 use crate::replica::raft::clock::GroupTime;
 use crate::replica::raft::core::TICK_MS;
 use crate::replica::raft::outputs::MemberHost;
@@ -34,6 +35,9 @@ const SLOW_COMMIT_GRACE_MS: u64 = 2 * BUSY_GRACE_MS;
 const MAX_IN_FLIGHT: usize = 6;
 /// No batch is evaluated while the entries in flight have this many bytes.
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+
+/// Beside other applications, background work takes this many short steps in each tick instead of one long step.
+const SHORT_STEPS_PER_TICK: u32 = 8;
 
 /// An entry that this member has proposed, and whose outcome is not known yet.
 pub(super) struct InFlight<R> {
@@ -66,7 +70,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy),
-    /// a voter has been [throttled](Member::is_throttled), or commits have been slow.
+    /// a voter has been [throttled](Member::is_throttled), commits have been slow, or requests have waited for their share.
     pub fn min_deadline(&self) -> u64 {
         self.min_deadline
     }
@@ -104,6 +108,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.is_throttled_at(MAX_LEADER_BACKLOG)
     }
 
+    /// Whether requests wait until their account has repaid its debt. No event signals that, so the caller should poll.
+    pub fn awaits_share(&self) -> bool {
+        self.queue.accounts.is_holding_back()
+    }
+
+    /// Returns how the accounts have recently shared this member's time. Call it once per tick.
+    pub fn time_shares(&mut self, now: u64) -> Vec<TimeShare> {
+        self.queue.accounts.report(now)
+    }
+
     /// Whether another round would make progress without any input.
     pub fn has_work(&self) -> bool {
         self.can_propose_long() || self.can_catch_up() || self.core.has_synced() || self.can_evaluate()
@@ -135,9 +149,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
-        // Requests do not time out while the group is merely busy or throttled.
+        // Requests do not time out while the group is merely busy or throttled, or while they wait for their share.
+        self.queue.accounts.advance(now, self.machine.max_evaluation_us());
         let is_peer_throttled = now < self.peer_throttled_until;
-        if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled()) {
+        if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled() || self.awaits_share()) {
             self.min_deadline = self.min_deadline.max(now + BUSY_GRACE_MS);
         }
         self.continue_long(now)?;
@@ -150,7 +165,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
-        self.queue.end_cooldown_if_due(now);
 
         // Go on only if this member can propose now, and has something to evaluate.
         if !self.can_evaluate() {
@@ -162,8 +176,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.reject_parked(&error);
             return Ok(());
         }
-        if check_background && !is_peer_throttled {
-            self.queue_background_work(now, time.clock);
+        if check_background && !is_peer_throttled && self.space.admit(0, false).is_ok() {
+            for request in self.machine.due(time.clock) {
+                self.queue.push_background(request, now);
+            }
         }
         if !self.queue.is_ready() && self.machine.next_parked_deadline().is_none_or(|due| due > now) {
             return Ok(());
@@ -183,17 +199,23 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let term = self.core.term();
         let space = self.space;
         let max_effect_bytes = self.max_effect_bytes();
-        let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled: None };
+        let is_contended = self.queue.accounts.is_contended();
+        let context = BatchContext { term, time, space, max_effect_bytes, is_contended, elapsed_us, cancelled: None };
         let mut view = snapshot.view.clone();
         for InFlight { position, payload, .. } in &self.in_flight {
             let Some(payload) = payload else { unreachable!("entry {} is a barrier", position.index) };
             view =
                 self.machine.look_ahead(view, *position, payload).map_err(|error| self.root_cause(error))?;
         }
+        let internal_before = self.queue.internal_len();
         let mut batch = self.machine.begin_batch(&*view, context);
         let responses = self.queue.fill(&mut batch, &cutoff, elapsed_us, &mut self.outputs.responses);
         let proposal = batch.finish().map_err(|error| self.root_cause(error))?;
         let evaluation_ms = elapsed_us() / 1000;
+        if is_contended && proposal.must_log && self.queue.internal_len() < internal_before {
+            self.short_steps += 1;
+            self.background_check_due = self.short_steps < SHORT_STEPS_PER_TICK;
+        }
 
         // Propose the batch, unless nothing was evaluated.
         if let Some(responses) = responses {
@@ -205,19 +227,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             }
         }
         Ok(())
-    }
-
-    fn queue_background_work(&mut self, now: u64, clock: u64) {
-        if self.space.admit(0, false).is_ok()
-            && !self.queue.has_background_work()
-            && let Some(request) = self.machine.due(clock)
-        {
-            let class = RequestClass { internal: true, ..M::classify(&request) };
-            let request = Arc::new(request);
-            let deadline = u64::MAX;
-            let queued = Queued { ticket: None, request, class, arrival: now, deadline, abandoned_us: 0 };
-            self.queue.push(queued, &mut self.outputs.responses);
-        }
     }
 
     pub(super) fn propose(&mut self, now: u64, proposal: Proposal, responses: Vec<(Ticket, M::Response)>) {

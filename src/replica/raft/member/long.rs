@@ -47,6 +47,7 @@ enum Stage<M: StateMachine> {
 struct Evaluated<M: StateMachine> {
     fork: M,
     proposal: Result<Proposal>,
+    price_us: u64,
     responses: Vec<(Ticket, M::Response)>,
 }
 
@@ -104,13 +105,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let (task, result) = Task::new(move |elapsed_us| {
             let elapsed_us = &|| if cancelled.load(Relaxed) { u64::MAX } else { elapsed_us() };
             let cancelled = Some(&cancelled);
-            let context = BatchContext { term, time, space, max_effect_bytes, elapsed_us, cancelled };
+            let context = BatchContext { term, time, space, max_effect_bytes, is_contended: false, elapsed_us, cancelled };
             let mut callers = Callers { now, is_cancelled: &|_| false, responses: Vec::new() };
             let mut batch = fork.begin_batch(&*snapshot.view, context);
             queued.evaluate(&mut batch, Effort::Long, &mut callers);
+            let price_us = batch.price_us();
             let proposal = batch.finish();
             let responses = callers.responses;
-            Evaluated { fork, proposal, responses }
+            Evaluated { fork, proposal, price_us, responses }
         });
         self.outputs.tasks.push(task);
         self.long = Some(Long {
@@ -130,9 +132,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // Collect the result of the evaluation. A deposed leader cancels it, but must still wait for it to end.
         if let Stage::Evaluating { result, ticket, cancellation } = &mut long.stage {
             let is_cancelled = cancellation.0.fetch_or(is_deposed, Relaxed) || is_deposed;
-            let Some(Evaluated { fork, proposal, responses }) = result.poll()? else { return Ok(()) };
+            let Some(Evaluated { fork, proposal, price_us, responses }) = result.poll()? else { return Ok(()) };
             self.machine.join(fork);
-            self.queue.charge_long(&long.class, long.started, now);
+            self.queue.charge_long(&long.class, long.started, now, price_us);
             if is_cancelled {
                 if let Some(ticket) = *ticket {
                     self.outputs.responses.push((ticket, Err(deposed())));

@@ -98,6 +98,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     /// Set by each tick.
     background_check_due: bool,
     expiry_check_due: bool,
+    /// The number of batches with short steps of background work since the last tick.
+    short_steps: u32,
     /// The number of ticks since the write backlog was last below [`MAX_LEADER_BACKLOG`].
     backlogged_ticks: u32,
     /// Until this time, another voter counts as throttled.
@@ -179,6 +181,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             applying: None,
             commit_latency: 0,
             background_check_due: false,
+            short_steps: 0,
             expiry_check_due: false,
             backlogged_ticks: 0,
             peer_throttled_until: 0,
@@ -217,6 +220,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.snapshot = None;
         }
         self.background_check_due = true;
+        self.short_steps = 0;
         self.expiry_check_due = true;
         self.backlogged_ticks = self.backlogged_ticks.saturating_add(1);
         if let Some(desired) = self.machine.desired_membership() {

@@ -299,7 +299,7 @@ where
     fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
         // Check for throttling before calling `poll_submissions`. In the opposite order, throttling could end
         // between the two calls, and the thread would sleep without being woken by new submissions.
-        let max_wait = if self.member.is_throttled() { THROTTLE_POLL } else { Duration::MAX };
+        let max_wait = if self.member.is_throttled() || self.member.awaits_share() { THROTTLE_POLL } else { Duration::MAX };
         let timeout = if self.poll_submissions() || self.member.has_work() {
             Duration::ZERO
         } else {
@@ -543,6 +543,7 @@ where
         self.member.set_disk_admission(space.awaiting_history(awaits_history).awaiting_gc(awaits_gc));
         self.repair_values();
         self.publish_health(now, free);
+        self.inbox.shared.stats.lock().time_shares = self.member.time_shares(now);
         self.publish_membership();
         Ok(())
     }

@@ -35,7 +35,10 @@ function showWarnings(list, databases) {
       ? 'is rejecting writes at its limit' : `is at ${percentOfLimit(database)}% of its limit`;
     return html('li', {className}, `Database ${name} ${state}. `, keysLink(database.number, 'Delete keys'), ', or run ',
       html('code', {}, `catstore database set ${name} --max-size SIZE`));
-  }));
+  }), ...databases.filter(database => database.holds_up_others).map(database =>
+    html('li', {className: 'warning'},
+      `Database ${nameOf(database)} holds up others: it takes ${database.time_percent}% of its group's time. `,
+      html('a', {href: '#top'}, 'See what it runs'))));
 }
 
 function nameCell({number, groups, settings}) {
@@ -69,6 +72,7 @@ const table = new Table({
     numberColumn('Size', 'bytes', formatSize),
     numberColumn('Keys', 'keys', formatNumber),
     numberColumn('Requests/s', 'requests_per_second', formatNumber),
+    numberColumn('Time', 'time_percent', percent => `${percent}%`),
     {title: 'Limit', kind: 'bar', cell: limitCell},
   ],
 });
