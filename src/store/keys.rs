@@ -10,18 +10,19 @@
 //! | key count | `01 6b` ("k"), slot u16 | number of keys, and of keys with a TTL; in a database's first slot, also its size |
 //! | lineage | `01 6c` ("l") | the index and the term of the first entry of each recent term |
 //! | flush marker | `01 6d` ("m") | empty; local to this replica |
+//! | receipt bytes | `01 70` ("p"), database u8 | size of its receipt parts if it has a limit, u64 little-endian |
 //! | session count | `01 72` ("r"), tenant u64 | number of sessions, u64 little-endian |
 //! | owned slots | `01 73` ("s") | slot ranges |
 //! | upload count | `01 75` ("u"), tenant u64 | number of unfinished uploads, u64 little-endian |
 //! | control | `01 76` ("v") | the group's migrations, policies, locks and archive hold |
-//! | cleanup cursor | `01 77` ("w"), row prefix u8 | where the cleanup of uploads or garbage resumes |
+//! | cleanup cursor | `01 77` ("w"), row prefix u8, database u8 | where the cleanup of its uploads or garbage resumes |
 //! | record | `02`, user key | a [record](super::record) |
 //! | chunk | `03`, slot u16, upload u64, number u32 | a record that holds one chunk of a large value |
 //! | upload | `04`, slot u16, 16-byte name | an upload in progress |
 //! | garbage | `05`, slot u16, ID u64, part u64 | marks an upload's chunks, or rows of a collection, for deletion |
 //! | receipt part | `06`, session ID, number u32 | a record that holds part of the results of a forwarded request |
 //! | session | `07`, 16-byte ID | the session's last request |
-//! | expiry | `08`, milliseconds u64, user key | empty |
+//! | expiry | `08`, database u8, milliseconds u64, user key | empty; the rows of a database end with an [`expiry_guard`] |
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
 //! | fence | `0c` | empty; keeps scans of the preceding kinds from running into deleted elements |
@@ -62,6 +63,7 @@ const CATALOG: u8 = 18;
 const CATALOG_STAMP: u8 = b'f';
 /// Follows [`META`] in the key of a session count row.
 const SESSION_COUNT: u8 = b'r';
+const RECEIPT_BYTES: u8 = b'p';
 const UPLOAD_COUNT: u8 = b'u';
 const CLEANUP_CURSOR: u8 = b'w';
 
@@ -170,13 +172,14 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 27] = [
+pub static ROW_KINDS: [RowKind; 28] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind { kept_on_clear: true, ..RowKind::group("catalog stamp", prefixed!(META, CATALOG_STAMP)) },
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
     RowKind { kept_on_clear: true, ..RowKind::group("lineage", prefixed!(META, LINEAGE_ROW[1])) },
     RowKind { local: true, ..RowKind::group("flush marker", prefixed!(META, FLUSH_ROW[1])) },
+    RowKind { kept_on_clear: true, ..RowKind::group("receipt bytes", prefixed!(META, RECEIPT_BYTES)) },
     RowKind { kept_on_clear: true, ..RowKind::group("session count", prefixed!(META, SESSION_COUNT)) },
     RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
     RowKind::group("upload count", prefixed!(META, UPLOAD_COUNT)),
@@ -448,9 +451,20 @@ pub fn session_count(tenant: u64) -> Vec<u8> {
     with_prefix(META, &[&[SESSION_COUNT], &tenant.to_be_bytes()])
 }
 
-/// Returns the row that stores the position at which the next cleanup pass over `rows` resumes.
-pub fn cleanup_cursor(rows: RowRange) -> Vec<u8> {
-    with_prefix(META, &[&[CLEANUP_CURSOR], rows.0])
+/// Returns the row that adds up the receipt parts of `database`.
+pub fn receipt_bytes(database: u8) -> Vec<u8> {
+    vec![META, RECEIPT_BYTES, database]
+}
+
+/// Returns the row that stores the position at which the next cleanup pass over the `rows` of `database` resumes.
+pub fn cleanup_cursor(rows: RowRange, database: u8) -> Vec<u8> {
+    with_prefix(META, &[&[CLEANUP_CURSOR], rows.0, &[database]])
+}
+
+/// Returns the part of `rows` that belongs to `database`. Their kind must have [`SlotSource::RowKey`].
+pub fn rows_of_database(rows: RowRange, database: u8) -> (Vec<u8>, Vec<u8>) {
+    let (first, end) = slots::database_slot(database).map_or((0, slots::HASH_SLOT_COUNT), |slot| (slot, slot + 1));
+    [first, end].map(|slot| [rows.0, &slot.to_be_bytes()].concat()).into()
 }
 
 /// Returns whether `row` is an upload row.
@@ -511,18 +525,32 @@ pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
 
 /// Returns the row that schedules `key` to expire at `milliseconds` on the group's clock.
 pub fn expiry(milliseconds: u64, key: &[u8]) -> Vec<u8> {
-    with_prefix(EXPIRY, &[&milliseconds.to_be_bytes(), key])
+    with_prefix(EXPIRY, &[&[slots::split_database(key).0], &milliseconds.to_be_bytes(), key])
 }
 
-/// Decodes an expiry row into (milliseconds, user key).
+/// Returns the position before the expiry rows of `database` from `milliseconds` on.
+pub fn expiries_from(database: u8, milliseconds: u64) -> Vec<u8> {
+    with_prefix(EXPIRY, &[&[database], &milliseconds.to_be_bytes()])
+}
+
+/// Returns the row that follows the expiry rows of `database`. It keeps a scan from running into the deleted rows of the next
+/// database. A key that expires this late is never due.
+pub fn expiry_guard(database: u8) -> Vec<u8> {
+    expiries_from(database, u64::MAX)
+}
+
+/// Returns the database of a row or a position in the expiry index.
+#[inline]
+pub fn expiry_database(row: &[u8]) -> Option<u8> {
+    let [EXPIRY, database, ..] = *row else { return None };
+    Some(database)
+}
+
+/// Decodes an expiry row into (milliseconds, user key). Returns `None` for a guard.
 pub fn decode_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
-    let (time, key) = row.strip_prefix(&[EXPIRY])?.split_first_chunk::<8>()?;
-    Some((u64::from_be_bytes(*time), key))
-}
-
-/// Returns the range of expiry rows up to and including `milliseconds`.
-pub fn expiries_until(milliseconds: u64) -> (Vec<u8>, Vec<u8>) {
-    (vec![EXPIRY], upper_bound(EXPIRY, milliseconds))
+    let [EXPIRY, _database, rest @ ..] = row else { return None };
+    let (time, key) = rest.split_first_chunk::<8>()?;
+    (!key.is_empty()).then_some((u64::from_be_bytes(*time), key))
 }
 
 /// Returns the row that stores the last request of `session`.
@@ -628,9 +656,8 @@ mod tests {
         assert_eq!(garbage(259, 258, 7), [0x05, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 7]);
         let session_id = *b"0123456789abcdef";
         assert_eq!(session(&session_id), b"\x070123456789abcdef");
-        assert_eq!(expiry(258, b"k"), [0x08, 0, 0, 0, 0, 0, 0, 1, 2, 0x6b]);
-        assert_eq!(expiries_until(258), (vec![0x08], vec![0x08, 0, 0, 0, 0, 0, 0, 1, 3]));
-        assert_eq!(expiries_until(u64::MAX), (vec![0x08], vec![0x09]));
+        assert_eq!(expiry(258, b"k"), [0x08, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0x6b]);
+        assert_eq!(expiry_guard(3), [0x08, 3, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         assert_eq!(session_age(258, &session_id), b"\x0a\0\0\0\0\0\0\x01\x020123456789abcdef");
         assert_eq!(session_ages_until(u64::MAX), (vec![0x0a], vec![0x0b]));
         assert_eq!(outbox(258), [0x0b, 0, 0, 0, 0, 0, 0, 1, 2]);

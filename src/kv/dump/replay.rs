@@ -212,7 +212,7 @@ impl Replay {
 
     fn needs(&self, row: &[u8]) -> bool {
         // An export does not read the expiry index.
-        self.only.as_ref().map_or_else(|| keys::decode_expiry(row).is_none(), |only| only.contains(row))
+        self.only.as_ref().map_or_else(|| keys::expiry_database(row).is_none(), |only| only.contains(row))
     }
 
     /// Adds a chunk of the base.

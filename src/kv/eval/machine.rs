@@ -8,11 +8,12 @@ use super::response::Response;
 use super::rows::{decode_slots, encode_slots, linked_record};
 use super::waiters::Waiters;
 use crate::api::slots::SlotTable;
-use crate::encoding::codec::{self, Blob};
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
 use crate::kv::model::{ControlState, Counters, KeyCounts, delta};
-use crate::kv::txn::{Config, DeletionHistory, Environment, Published};
+use crate::kv::txn::reclaim::cleanup;
+use crate::kv::txn::{Config, DeletionHistory, Environment, ExpiryCursors, Published};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::replica::{
@@ -24,6 +25,7 @@ use crate::store::state::{self, State, View};
 use crate::store::{keys, record};
 use bytes::Bytes;
 use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
@@ -54,20 +56,27 @@ pub struct Hints {
     pub deletions: DeletionHistory,
     pub waiters: Waiters,
     pub expected_entry_bytes: usize,
-    /// The group clock at the last cleanup.
-    last_cleanup: u64,
-    cleanup_incomplete: bool,
+    /// For the group (`None`) and for each database, when its last complete cleanup began, on the group clock.
+    cleaned_at: BTreeMap<Option<u8>, u64>,
 }
 
 impl Hints {
-    pub fn cleanup_started(&mut self, clock: u64) {
-        self.last_cleanup = clock;
-        self.cleanup_incomplete = false;
+    /// Records a step of the cleanup of the group or of a database. If it has left work, the next step is due at once.
+    pub fn record_cleanup(&mut self, database: Option<u8>, clock: u64, has_more: bool) {
+        if has_more {
+            self.cleaned_at.remove(&database);
+        } else {
+            self.cleaned_at.insert(database, clock);
+        }
     }
 
-    /// Makes cleanup run at the next tick.
-    pub fn request_cleanup(&mut self) {
-        self.cleanup_incomplete = true;
+    /// Lets the cleanup of `database` run at the next tick.
+    pub fn request_cleanup(&mut self, database: u8) {
+        self.cleaned_at.remove(&Some(database));
+    }
+
+    fn may_clean(&self, database: Option<u8>, clock: u64) -> bool {
+        self.cleaned_at.get(&database).is_none_or(|at| clock.abs_diff(*at) >= CLEANUP_INTERVAL_MS)
     }
 }
 
@@ -76,8 +85,7 @@ impl Hints {
 pub struct Keyspace {
     applied: Published,
     key_counts: KeyCounts,
-    /// See [`Instruction::AdvanceExpiryCursor`]. It is not persisted, and starts at the first row.
-    expiry_cursor: Blob,
+    expiry_cursors: ExpiryCursors,
     hints: Hints,
     pending: PendingEntries,
 }
@@ -114,7 +122,7 @@ impl StateMachine for Keyspace {
         Ok(Keyspace {
             applied,
             key_counts,
-            expiry_cursor: Blob::default(),
+            expiry_cursors: ExpiryCursors::default(),
             hints: Hints::default(),
             pending: PendingEntries::default(),
         })
@@ -172,7 +180,7 @@ impl StateMachine for Keyspace {
             now: context.time.clock.max(applied.counters.clock),
             wall_offset: context.time.wall_offset,
             stale: false,
-            expiry_cursor: &self.expiry_cursor,
+            expiry_cursors: &self.expiry_cursors,
             saw_unlogged_expiry: Cell::new(false),
             cancelled: context.cancelled,
         };
@@ -225,12 +233,15 @@ impl StateMachine for Keyspace {
                     digest = Some(DigestInstruction { id, members })
                 }
                 EntryItem::Instruction(Instruction::Compact) => needs_compaction = true,
-                EntryItem::Instruction(Instruction::AdvanceExpiryCursor(cursor)) => {
-                    self.expiry_cursor = cursor
-                }
-                EntryItem::Instruction(Instruction::ContinueCleanup) => self.hints.cleanup_incomplete = true,
+                EntryItem::Instruction(Instruction::AdvanceExpiryCursor(row)) => self.expiry_cursors.advance(row),
             }
         }
+
+        // A step of cleanup has not seen the transactions that follow it in this entry.
+        for (row, _) in rows.changes.iter().filter(|(_, value)| value.is_some()) {
+            self.expiry_cursors.include(row);
+        }
+        self.expiry_cursors.clock = self.applied.counters.clock;
 
         // Update what is derived from the slots, the migrations and the locks.
         if slots_changed {
@@ -242,10 +253,10 @@ impl StateMachine for Keyspace {
         if cleared || slots_changed || !was_frozen && self.applied.control.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
-        // Reset the cursor if it may have skipped rows of slots that are now served, or no longer locked.
+        // Reset the cursors if they may have skipped rows of slots that are now served, or no longer locked.
         let unfrozen = was_frozen && !self.applied.control.migrations.has_frozen_slots();
         if slots_changed || unfrozen || self.applied.control.locks.len() < locks_before {
-            self.expiry_cursor = Blob::default();
+            self.expiry_cursors.reset();
         }
 
         // The applied position is written together with the rows.
@@ -260,11 +271,25 @@ impl StateMachine for Keyspace {
         })
     }
 
-    fn due(&self, clock: u64) -> Option<Request> {
-        let is_due =
-            self.hints.cleanup_incomplete || clock.abs_diff(self.hints.last_cleanup) >= CLEANUP_INTERVAL_MS;
+    fn due(&self, clock: u64) -> Vec<Request> {
         // A promoted group may hold rows of slots that it no longer owns.
-        (is_due && !self.applied.awaits_slots()).then(|| Request::internal(InternalCommand::Cleanup))
+        if self.applied.awaits_slots() {
+            return Vec::new();
+        }
+        let mut steps = Vec::new();
+        if self.hints.may_clean(None, clock) {
+            steps.push(Request::internal(InternalCommand::Cleanup));
+        }
+        let with_data = self.applied.databases.iter().map(|(database, _)| database);
+        let with_policy = self.applied.control.databases.keys().copied();
+        for database in with_data.chain(with_policy).collect::<BTreeSet<u8>>() {
+            if self.hints.may_clean(Some(database), clock)
+                && cleanup::is_due(&self.applied, &self.expiry_cursors, database, clock)
+            {
+                steps.push(Request::internal(InternalCommand::CleanDatabase(database)));
+            }
+        }
+        steps
     }
 
     fn max_evaluation_us(&self) -> u64 {
@@ -288,14 +313,14 @@ impl StateMachine for Keyspace {
     }
 
     fn fork(&mut self) -> Keyspace {
-        let Keyspace { applied, key_counts, expiry_cursor, hints, pending: _ } = self;
+        let Keyspace { applied, key_counts, expiry_cursors, hints, pending: _ } = self;
         let applied = applied.clone();
         let key_counts = key_counts.clone();
-        let expiry_cursor = expiry_cursor.clone();
+        let expiry_cursors = expiry_cursors.clone();
         Keyspace {
             applied,
             key_counts,
-            expiry_cursor,
+            expiry_cursors,
             hints: std::mem::take(hints),
             pending: PendingEntries::default(),
         }

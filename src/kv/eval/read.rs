@@ -8,7 +8,7 @@ use crate::access::Caller;
 use crate::error::Result;
 use crate::kv::model::migrations::Migrations;
 use crate::kv::model::{Failure, Key, Outcome, Reply, Selection};
-use crate::kv::txn::{Budget, Config, Environment, GroupState, Limits, Overlay, Txn};
+use crate::kv::txn::{Budget, Config, Environment, ExpiryCursors, GroupState, Limits, Overlay, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::pieces;
 use std::cell::Cell;
@@ -232,7 +232,7 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
         now: if stale { logged_clock } else { clock.max(logged_clock) },
         wall_offset: applied.counters.wall_offset,
         stale,
-        expiry_cursor: &[],
+        expiry_cursors: ExpiryCursors::NONE,
         saw_unlogged_expiry: Cell::new(false),
         cancelled: None,
     }

@@ -2,14 +2,13 @@
 //! updated as each row is imported or purged.
 
 use crate::encoding::codec::Blob;
-use crate::error::Result;
 use crate::kv::model::Failure;
 use crate::kv::model::libraries::{self, Catalog};
 use crate::kv::txn::Txn;
 use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
 use crate::kv::txn::clients::sessions::{self, Session};
 use crate::kv::txn::reclaim::garbage::Garbage;
-use crate::kv::txn::strings::chunks::{Upload, UploadId};
+use crate::kv::txn::strings::chunks::{Upload, UploadId, remove_upload};
 use crate::store::{keys, record};
 
 /// Returns whether a row from another group can be imported. The row must be well formed and must hold an intact
@@ -26,16 +25,9 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
     match keys::decode_session(row) {
         None if keys::is_part_of_collection(row) => true,
         Some(_) => Session::decode(value).is_ok(),
-        None => unreferenced_bytes(row, value).is_ok_and(|bytes| bytes.is_some()),
+        None if keys::is_upload(row) => Upload::decode(value).is_ok(),
+        None => keys::decode_garbage(row).is_some() && Garbage::decode(value).is_ok(),
     }
-}
-
-/// Returns the size of the chunks that an upload or garbage row refers to, or `None` for any other row.
-fn unreferenced_bytes(row: &[u8], value: &[u8]) -> Result<Option<u64>> {
-    if keys::is_upload(row) {
-        return Ok(Some(Upload::decode(value)?.bytes()));
-    }
-    keys::decode_garbage(row).map(|_| Garbage::decode(value).map(|garbage| garbage.bytes)).transpose()
 }
 
 impl Txn<'_> {
@@ -80,10 +72,8 @@ impl Txn<'_> {
             return self.put(row, value);
         }
         self.purge_row(row)?;
-        if let Some(bytes) = unreferenced_bytes(row, value)? {
-            let counters = self.counters_mut();
-            counters.unreferenced += 1;
-            counters.unreferenced_bytes += bytes;
+        if let Some((slot, _)) = keys::decode_garbage(row) {
+            self.count_garbage(slot, &Garbage::decode(value)?);
         }
         let Some((slot, id)) = keys::decode_slot(row).zip(keys::upload_name(row)) else {
             return self.put(row, value);
@@ -91,6 +81,8 @@ impl Txn<'_> {
         adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), 1)?;
         let mut upload = Upload::decode(value)?;
         upload.expires = to_local_time(upload.expires);
+        self.counters_mut().unreferenced += 1;
+        self.counters_mut().unreferenced_bytes += upload.bytes();
         self.count_uploaded(slot, upload.bytes() as i64);
         self.put(row, &upload.encode()?)
     }
@@ -106,12 +98,11 @@ impl Txn<'_> {
         if keys::decode_session(row).is_some() {
             return Ok(());
         }
-        if let Some(bytes) = unreferenced_bytes(row, &value)? {
-            self.counters_mut().remove_unreferenced(1, bytes);
-        }
         if let Some((slot, id)) = keys::decode_slot(row).zip(keys::upload_name(row)) {
-            adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), -1)?;
-            self.count_uploaded(slot, -(Upload::decode(&value)?.bytes() as i64));
+            return remove_upload(self, slot, UploadId(*id), &Upload::decode(&value)?);
+        }
+        if let Some((slot, _)) = keys::decode_garbage(row) {
+            self.uncount_garbage(slot, &Garbage::decode(&value)?);
         }
         self.delete_row(row)
     }

@@ -143,7 +143,6 @@ pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
                 }
             }
             txn.empty_dropped_catalogs()?;
-            txn.push_instruction(Instruction::ContinueCleanup);
         }
     }
     Ok(match step {
@@ -191,8 +190,14 @@ fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     if txn.migrations().active_outgoing().is_some_and(is_forbidden) {
         return Ok(());
     }
-    if !is_in_phase(txn, id, OutPhase::Transferring) || txn.expire_keys()? {
+    let Some(out) = txn.migrations().outgoing_in(OutPhase::Transferring).filter(|out| out.id == id) else {
         return Ok(());
+    };
+    let mut allowance = txn.config().step_rows;
+    for database in databases_of(&out.slots) {
+        if txn.expire_keys(database, &mut allowance, u64::MAX)? {
+            return Ok(());
+        }
     }
     // Changes to frozen slots are not recorded, so record them now rather than at the end of the transaction.
     record_changes(txn)?;

@@ -135,6 +135,8 @@ pub struct KeyCount {
     pub bytes: i64,
     /// The part of `bytes` that is in unfinished uploads.
     pub uploading: i64,
+    /// The bytes of deleted values that cleanup has yet to remove. They are not part of `bytes`.
+    pub garbage: i64,
     /// The keys that have been evicted. It is set only in replies, because the control state keeps it.
     pub evicted: i64,
     /// The hashes with a field that has a TTL.
@@ -146,7 +148,17 @@ pub struct KeyCount {
 impl KeyCount {
     /// Returns only the sizes.
     pub fn sizes(self) -> KeyCount {
-        KeyCount { bytes: self.bytes, uploading: self.uploading, ..KeyCount::default() }
+        KeyCount { bytes: self.bytes, uploading: self.uploading, garbage: self.garbage, ..KeyCount::default() }
+    }
+
+    /// Returns whether any key or field has a TTL.
+    pub fn has_expiry_times(self) -> bool {
+        self.expiring > 0 || self.with_field_ttls > 0
+    }
+
+    /// Returns the size of the keys and their values, without unfinished uploads.
+    pub fn key_bytes(self) -> i64 {
+        self.bytes - self.uploading
     }
 
     /// Decodes a row. An absent one counts nothing.
@@ -164,6 +176,7 @@ impl Sub for KeyCount {
             expiring: self.expiring - other.expiring,
             bytes: self.bytes - other.bytes,
             uploading: self.uploading - other.uploading,
+            garbage: self.garbage - other.garbage,
             evicted: self.evicted - other.evicted,
             with_field_ttls: self.with_field_ttls - other.with_field_ttls,
             expired: self.expired - other.expired,
@@ -177,6 +190,7 @@ impl AddAssign for KeyCount {
         self.expiring += other.expiring;
         self.bytes += other.bytes;
         self.uploading += other.uploading;
+        self.garbage += other.garbage;
         self.evicted += other.evicted;
         self.with_field_ttls += other.with_field_ttls;
         self.expired += other.expired;

@@ -23,9 +23,11 @@ impl DatabaseState {
         self.policy.max_size.unwrap_or(u64::MAX)
     }
 
-    /// Returns the number of bytes by which `count` is above the limit.
+    /// Returns the number of bytes by which `count` is above the limit. In a cache, unfinished uploads have a budget of their
+    /// own, so that nothing is evicted for a value that may turn out to be too large.
     pub fn overshoot(&self, count: KeyCount) -> u64 {
-        u64::try_from(count.bytes).unwrap_or(0).saturating_sub(self.limit())
+        let bytes = if self.policy.evict { count.key_bytes() } else { count.bytes };
+        u64::try_from(bytes).unwrap_or(0).saturating_sub(self.limit())
     }
 
     /// Returns the [overshoot](Self::overshoot) that a transaction may cause if it consumes data. To drain a full

@@ -90,10 +90,8 @@ pub enum Instruction {
     Digest { id: u64, members: Vec<u64> },
     /// Many rows were deleted, so their space should be reclaimed soon.
     Compact,
-    /// Advances the expiry cursor to this row. Earlier rows of the expiry index do not belong to any served slot.
+    /// Moves the expiry cursor of a database to this row. Its earlier rows do not belong to any served slot.
     AdvanceExpiryCursor(Blob),
-    /// Cleanup reached its work limit and should run again immediately.
-    ContinueCleanup,
     /// Notifies watchers that the group has taken over slots.
     Acquired { migration: u64, source: Source },
     /// Notifies watchers that the group has handed over slots, and tells them whether it has any left.

@@ -202,7 +202,6 @@ fn samples() -> Vec<String> {
     let mut lines = vec!["\n## Instructions".to_owned()];
     for instruction in [
         Instruction::Clear,
-        Instruction::ContinueCleanup,
         Instruction::Digest { id: 1, members: vec![2, 3] },
         Instruction::Acquired { migration: 1, source: Source { group: 2, incarnation: 3, index: 4 } },
     ] {

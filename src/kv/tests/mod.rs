@@ -395,7 +395,7 @@ fn environment(snapshot: &Snapshot) -> Environment<'_> {
         now: 0,
         wall_offset: 0,
         stale: false,
-        expiry_cursor: &[],
+        expiry_cursors: txn::ExpiryCursors::NONE,
         saw_unlogged_expiry: false.into(),
         cancelled: None,
     }

@@ -26,7 +26,9 @@ pub use config::{
     Audience, Config, DatabaseNames, Limits, ScriptConfig, ScriptHandler, ScriptScope, SharedAudience,
 };
 pub use overlay::Overlay;
+pub use policies::Shortage;
 pub use published::{Published, head};
+pub use reclaim::expiry::ExpiryCursors;
 pub use records::{KeyEntry, is_expired, store_plain};
 
 use super::model::entry::{Change, Instruction};
@@ -67,8 +69,7 @@ pub struct Environment<'a> {
     pub wall_offset: i64,
     /// Whether this is a stale read, in which case `now` is only the time of the last applied entry.
     pub stale: bool,
-    /// See [`Instruction::AdvanceExpiryCursor`].
-    pub expiry_cursor: &'a [u8],
+    pub expiry_cursors: &'a ExpiryCursors,
     /// Set when a key was treated as expired although the log's clock has not reached its expiry time. A later
     /// leader with a slower clock could return the key again, unless the current time is logged.
     pub saw_unlogged_expiry: Cell<bool>,
@@ -280,6 +281,11 @@ impl<'a> Txn<'a> {
     /// Returns the group clock time of the last applied entry.
     pub fn logged_clock(&self) -> u64 {
         self.environment.applied.counters.clock
+    }
+
+    /// Makes the batch a log entry even if it changes nothing, so that the current time is recorded.
+    pub fn log_clock(&self) {
+        self.environment.saw_unlogged_expiry.set(true);
     }
 
     /// Returns how far the wall clock is ahead of the group clock, in milliseconds.

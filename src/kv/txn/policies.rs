@@ -11,6 +11,20 @@ use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount};
 use crate::store::keys;
 
+/// A database may have this many bytes of garbage even if its limit is lower.
+const MIN_GARBAGE_BYTES: u64 = 16 << 20;
+
+/// What has to be removed from a database for the sake of its writers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Shortage {
+    /// It evicts, and is above its limit.
+    Overfull(u8),
+    /// A write has been rejected, but the database may have expired keys.
+    Full { database: u8, missing_bytes: u64 },
+    /// See [`Txn::has_too_much_garbage`].
+    Garbage(u8),
+}
+
 impl Txn<'_> {
     /// Replaces the policy of `database`, unless the group has a newer one.
     pub fn set_policy(&mut self, database: u8, policy: DatabasePolicy) {
@@ -35,7 +49,7 @@ impl Txn<'_> {
     }
 
     /// Returns the count of `database`, including this transaction's changes.
-    pub(super) fn count_of(&mut self, database: u8) -> KeyCount {
+    pub fn count_of(&mut self, database: u8) -> KeyCount {
         let mut count = self.environment.applied.databases.get(database);
         count += self.overlay.delta_of(database);
         count
@@ -49,26 +63,32 @@ impl Txn<'_> {
             .then_some(*state)
     }
 
-    /// Checks the writes so far against the policies of their databases, and adds the databases that need eviction to
-    /// `overfull`. `upload_bytes` is the least size that the key will have if the transaction is a step of an upload, and
+    /// Checks the writes so far against the policies of their databases, and adds what has to be removed to
+    /// `shortages`. `upload_bytes` is the least size that the key will have if the transaction is a step of an upload, and
     /// otherwise 0. `is_exempt` tells whether the transaction may exceed a limit.
     ///
     /// # Errors
     ///
     /// [`ErrorCode::DatabaseFull`], [`ErrorCode::Locked`] if a database is being dropped, and [`Failure::Throttled`] if
-    /// eviction has yet to make room for an earlier write.
+    /// eviction or cleanup has yet to catch up with earlier writes.
     pub fn check_sizes(
         &mut self,
         upload_bytes: u64,
         is_exempt: impl Fn() -> bool,
-        overfull: &mut Vec<u8>,
+        shortages: &mut Vec<Shortage>,
     ) -> Result<(), Failure> {
         let deltas = self.overlay.pending_deltas();
         let changes: DatabaseCounts =
             deltas.filter(|(database, _)| self.limited(*database).is_some()).collect();
         for (database, change) in changes.iter() {
             let Some(state) = self.limited(database) else { continue };
-            if change.bytes <= 0 {
+            let garbage_before = (self.count_of(database) - change).garbage.unsigned_abs();
+            if self.grows && garbage_before > state.limit().max(MIN_GARBAGE_BYTES) && !is_exempt() {
+                shortages.push(Shortage::Garbage(database));
+                return Err(Failure::Throttled);
+            }
+            // The end of an upload adds nothing to the size, but may need eviction.
+            if change.bytes <= 0 && !(state.policy.evict && change.key_bytes() > 0) {
                 continue;
             }
             if state.policy.dropping {
@@ -88,7 +108,7 @@ impl Txn<'_> {
                 self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
             } else if !state.policy.evict {
                 if overshoot > state.headroom() || !self.consumes(database, change) {
-                    self.config().rejected_at.lock().insert(database, self.wall_clock());
+                    shortages.push(Shortage::Full { database, missing_bytes: overshoot });
                     return Err(self.database_full(database, "the data", "delete keys"));
                 }
             } else if upload_bytes > state.limit() || self.has_written_more_than(database, state.limit())? {
@@ -96,13 +116,19 @@ impl Txn<'_> {
             } else if change.uploading > 0 && count.uploading.unsigned_abs() > state.limit() {
                 return Err(self.database_full(database, "the values being uploaded", "upload less"));
             } else if overshoot > state.excess {
-                overfull.push(database);
+                shortages.push(Shortage::Overfull(database));
                 if state.overshoot(count - change) > state.excess {
                     return Err(Failure::Throttled);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the deleted values of `database` take more space than its limit. Writers then wait for cleanup.
+    pub(super) fn has_too_much_garbage(&mut self, database: u8) -> bool {
+        let garbage = self.count_of(database).garbage.unsigned_abs();
+        self.limited(database).is_some_and(|state| garbage > state.limit().max(MIN_GARBAGE_BYTES))
     }
 
     /// Returns whether the transaction takes something out of a key of `database`, or only keeps the books of a key,
@@ -119,7 +145,7 @@ impl Txn<'_> {
             if let Some(key) = keys::record_key(row)
                 && split_database(key).0 == database
                 && let Some(stored) = self.load(row)?
-                && key.len() as u64 + stored.meta.stored_size() > bytes
+                && key.len() as u64 + stored.meta.logical_size() > bytes
             {
                 return Ok(true);
             }

@@ -650,11 +650,12 @@ impl Txn<'_> {
     ) -> Result<(), Failure> {
         let expires = |meta: Option<&Meta>| meta?.expires;
         let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
+        let size = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.logical_size());
         let has_field_ttls = |meta: Option<&Meta>| meta.is_some_and(|meta| meta.field_expiry.is_some());
         let delta = KeyCount {
             keys: i64::from(new.is_some()) - i64::from(old.is_some()),
             expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
-            bytes: bytes(new) as i64 - bytes(old) as i64,
+            bytes: size(new) as i64 - size(old) as i64,
             with_field_ttls: i64::from(has_field_ttls(new)) - i64::from(has_field_ttls(old)),
             ..KeyCount::default()
         };

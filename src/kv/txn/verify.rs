@@ -245,11 +245,13 @@ pub fn recount_sizes(view: &dyn View, slots: &SlotTable) -> Result<crate::kv::mo
     use super::strings::chunks::Upload;
     use crate::kv::model::{DatabaseCounts, KeyCount};
     let mut sizes = DatabaseCounts::default();
-    for (from, to) in [keys::RECORDS, keys::UPLOADS] {
+    for (from, to) in [keys::RECORDS, keys::UPLOADS, keys::GARBAGE_ROWS] {
         let visit = |row: &[u8], value: &[u8]| {
             let mut size = KeyCount::default();
             if let Some(key) = keys::record_key(row) {
-                size.bytes = key.len() as i64 + record::decode_meta(value)?.0.stored_size() as i64;
+                size.bytes = key.len() as i64 + record::decode_meta(value)?.0.logical_size() as i64;
+            } else if keys::decode_garbage(row).is_some() {
+                size = Garbage::decode(value)?.count();
             } else {
                 size.bytes = Upload::decode(value)?.bytes() as i64;
                 size.uploading = size.bytes;

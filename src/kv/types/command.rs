@@ -128,7 +128,7 @@ impl Command {
         match self {
             Command::Keyspace(command) => command.is_exclusive(),
             Command::Lock(command) => command.is_exclusive(),
-            Command::Internal(command) => *command != InternalCommand::Cleanup,
+            Command::Internal(command) => command.is_exclusive(),
             // Reverting an undo needs the states around each of its transactions, and pages are logged once per entry.
             Command::Undo(command) => !command.is_read(),
             Command::String(_)

@@ -10,8 +10,12 @@ use serde::{Deserialize, Serialize};
 /// A command that performs maintenance on a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum InternalCommand {
-    /// Removes a bounded number of expired keys, old sessions and unreferenced chunks. Replies `OK`.
+    /// Removes a bounded number of old sessions, and logs the clock now and then. Replies whether more remain.
     Cleanup,
+    /// Removes a bounded number of the expired, evicted and unreferenced rows of a database. Replies whether more remain.
+    CleanDatabase(u8),
+    /// Records the current time in the log. Replies `OK`.
+    LogClock,
     /// Makes replicas compute a digest of their rows as of this entry. Replies `OK`.
     Digest {
         /// Identifies the digest.
@@ -26,9 +30,21 @@ pub enum InternalCommand {
 }
 
 impl InternalCommand {
+    /// Returns whether the command needs a log entry of its own.
+    pub(crate) fn is_exclusive(&self) -> bool {
+        match self {
+            InternalCommand::Cleanup | InternalCommand::CleanDatabase(_) | InternalCommand::LogClock => false,
+            InternalCommand::Digest { .. } | InternalCommand::Migration(_) | InternalCommand::MarkWhole(_) => true,
+        }
+    }
+
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
-            InternalCommand::Cleanup => cleanup::run(txn)?,
+            InternalCommand::Cleanup => return cleanup::clean_group(txn).map(Reply::from_bool),
+            InternalCommand::CleanDatabase(database) => {
+                return cleanup::clean_database(txn, *database).map(Reply::from_bool);
+            }
+            InternalCommand::LogClock => txn.log_clock(),
             InternalCommand::Digest { id, members } => {
                 txn.push_instruction(Instruction::Digest { id: *id, members: members.clone() });
             }

@@ -71,7 +71,7 @@ impl UsageQuery {
                     && self.key_type.is_none_or(|wanted| wanted == key_type)
                     && self.pattern.as_ref().map_or(Ok(true), |pattern| matcher.matches(pattern, name))?
                 {
-                    let bytes = key.len() as u64 + meta.stored_size();
+                    let bytes = key.len() as u64 + meta.logical_size();
                     room = room.saturating_sub(self.count(&mut step.usage, name, key_type, bytes));
                     name.clone_into(&mut step.last_counted);
                 }

@@ -88,11 +88,24 @@ impl ReplicaStats {
 
 type SnapshotCell<M> = Mutex<Option<Arc<Snapshot<M>>>>;
 
-/// A snapshot that may be kept for long, because it is released when the replica stops.
+/// What keeps an old snapshot for a client, and with it all values that are replaced meanwhile.
+enum Holder<M: StateMachine> {
+    Reply(Weak<SnapshotCell<M>>),
+    /// The ID of an offer.
+    Download(u64),
+}
+
+struct Hold<M: StateMachine> {
+    holder: Holder<M>,
+    /// The most room that the disk has had during the hold, in bytes.
+    peak_room: u64,
+}
+
+/// A snapshot that may be kept for long, because it is released when the replica stops or needs the disk space.
 pub struct HeldSnapshot<M: StateMachine>(Arc<SnapshotCell<M>>);
 
 impl<M: StateMachine> HeldSnapshot<M> {
-    /// Returns `None` once the replica has stopped.
+    /// Returns `None` once it has been released.
     pub fn get(&self) -> Option<Arc<Snapshot<M>>> {
         self.0.lock().clone()
     }
@@ -123,7 +136,7 @@ pub struct Shared<M: StateMachine> {
     pub applied_clock: AtomicU64,
     /// The Raft snapshots and backups that this member holds, by id.
     pub offers: Mutex<HashMap<u64, Offer>>,
-    held: Mutex<Vec<Weak<SnapshotCell<M>>>>,
+    held: Mutex<Vec<Hold<M>>>,
     /// See [`super::handle::Replica::min_deadline`]. It is on the clock of [`now_ms`].
     pub min_deadline: AtomicU64,
     /// The current or most recent incoming snapshot transfer.
@@ -253,10 +266,41 @@ impl<M: StateMachine> Shared<M> {
         self.publish_snapshot(None);
         let offers = std::mem::take(&mut *self.offers.lock());
         drop(offers);
-        let held = std::mem::take(&mut *self.held.lock());
-        for cell in held.iter().filter_map(Weak::upgrade) {
-            *cell.lock() = None;
+        self.release_holds(|_| true);
+    }
+
+    /// Releases the snapshots that clients hold if the disk has lost half of the `room` that it had during their hold, or
+    /// in any case if `is_urgent` is set. They thus give way long before a write fails. Returns their number.
+    pub fn release_costly_holds(&self, room: u64, is_urgent: bool) -> usize {
+        self.release_holds(|peak_room| {
+            *peak_room = room.max(*peak_room);
+            is_urgent || room < *peak_room / 2
+        })
+    }
+
+    fn release_holds(&self, mut must_release: impl FnMut(&mut u64) -> bool) -> usize {
+        let ended: Vec<_> = self.held.lock().extract_if(.., |hold| must_release(&mut hold.peak_room)).collect();
+        let mut released = 0;
+        // They are dropped outside of the locks, because that may close a generation.
+        for Hold { holder, .. } in ended {
+            let was_held = match holder {
+                Holder::Reply(cell) => cell.upgrade().and_then(|cell| cell.lock().take()).is_some(),
+                Holder::Download(id) => {
+                    let offer = self.offers.lock().remove(&id);
+                    offer.is_some()
+                }
+            };
+            released += usize::from(was_held);
         }
+        released
+    }
+
+    /// Marks the offer `id` as one that a client holds.
+    pub fn hold_download(&self, id: u64) {
+        let offered: Vec<u64> = self.offers.lock().keys().copied().collect();
+        let mut held = self.held.lock();
+        held.retain(|hold| !matches!(hold.holder, Holder::Download(id) if !offered.contains(&id)));
+        held.push(Hold { holder: Holder::Download(id), peak_room: 0 });
     }
 
     pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
@@ -264,8 +308,8 @@ impl<M: StateMachine> Shared<M> {
         let mut held = self.held.lock();
         // Checked under the lock, because a snapshot that was added after closing would never be released.
         self.check_open()?;
-        held.retain(|cell| cell.strong_count() > 0);
-        held.push(Arc::downgrade(&cell));
+        held.retain(|hold| !matches!(&hold.holder, Holder::Reply(cell) if cell.strong_count() == 0));
+        held.push(Hold { holder: Holder::Reply(Arc::downgrade(&cell)), peak_room: 0 });
         Ok(HeldSnapshot(cell))
     }
 

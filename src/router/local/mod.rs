@@ -34,7 +34,7 @@ const MAX_UNTIMED_ROWS: u64 = 4;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Clock {
     Current,
-    /// That of the last applied entry. This is linearizable if cleanup has run since the request arrived.
+    /// That of the last applied entry. This is linearizable if the clock was logged after the request arrived.
     Logged,
 }
 
@@ -197,7 +197,7 @@ impl Router {
             }
             // The read may have found an expiry that is not logged yet. It would not get enough time on the replica
             // thread, so the expiry is logged without the read.
-            replica.submit(Request::internal(InternalCommand::Cleanup), deadline).await?;
+            replica.submit(Request::internal(InternalCommand::LogClock), deadline).await?;
             clock = Clock::Logged;
         }
     }

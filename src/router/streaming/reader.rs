@@ -92,7 +92,7 @@ impl PinnedRead for ReadPiece {
         source_of(pin).and_then(|source| source.snapshot.get()).ok_or_else(|| {
             Error::new(
                 ErrorCode::Interrupted,
-                "the snapshot that the reply was being read from has been released",
+                "the node has stopped, or needed the disk space that this slow reply was holding",
             )
         })
     }

@@ -17,9 +17,9 @@ use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::migration;
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation, encoding_error};
-use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome};
+use crate::kv::model::{Failure, KeyCount, KeyCounts, MAX_CHANNEL_BYTES, Message, Outcome, Reply};
 use crate::kv::txn::{
-    Budget, Environment, GroupState, Limits, Overlay, Published, StateChanges, Throttling, Txn,
+    Budget, Environment, GroupState, Limits, Overlay, Published, Shortage, StateChanges, Throttling, Txn,
 };
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -72,8 +72,10 @@ pub struct Batch<'a> {
     memory: Option<Reservation>,
     /// The number of waiters that were re-evaluated but still could not be served.
     misses: usize,
-    /// The databases that need eviction after the current transaction.
-    overfull: Vec<u8>,
+    /// What has to be removed after the current transaction.
+    shortages: Vec<Shortage>,
+    /// The databases in which this batch has found no further expired key.
+    fully_expired: Vec<u8>,
 }
 
 impl<'a> Batch<'a> {
@@ -107,7 +109,8 @@ impl<'a> Batch<'a> {
             messages: Vec::new(),
             memory: None,
             misses: 0,
-            overfull: Vec::new(),
+            shortages: Vec::new(),
+            fully_expired: Vec::new(),
         }
     }
 
@@ -120,9 +123,7 @@ impl<'a> Batch<'a> {
         body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
     ) -> Result<Outcome, Failure> {
         self.had_effect = false;
-        if let [Command::Internal(InternalCommand::Cleanup)] = transaction.commands[..] {
-            self.hints.cleanup_started(self.environment.now);
-        }
+        self.shortages.clear();
         let entry_capacity = if self.is_long {
             // During a migration, each row is also named in the outbox.
             (entry::MAX_BYTES as u64).max(3 * budget.limits().written_bytes)
@@ -137,7 +138,7 @@ impl<'a> Batch<'a> {
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
         let has_disk_space = || { self.space }.admit(0, true).is_ok();
         let result = execute::catch_panic(|| {
-            let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.overfull, body)?;
+            let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.shortages, body)?;
             // Reads keep working when not even deletions are admitted. No migration makes progress then either.
             if let Some(example) = txn.take_whole_use()
                 && { self.space }.admit(0, false).is_ok()
@@ -167,8 +168,9 @@ impl<'a> Batch<'a> {
             || changes.control.is_some();
         if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
             self.overlay.abort();
-            if !self.overfull.is_empty() {
-                self.evict();
+            // A write that has hit a limit is repeated if expired keys have made room for it.
+            if !self.shortages.is_empty() && self.make_room() {
+                return Err(Failure::Throttled);
             }
             return result;
         }
@@ -186,8 +188,8 @@ impl<'a> Batch<'a> {
         }
 
         self.commit(changes)?;
-        if !self.overfull.is_empty() {
-            self.evict();
+        if !self.shortages.is_empty() {
+            self.make_room();
         }
         result
     }
@@ -232,11 +234,12 @@ impl<'a> Batch<'a> {
     /// Whether applying the batch does nothing but change rows, and the in-memory copies that [`PendingEntries`] has.
     fn changes_only_rows(&self) -> bool {
         let applied = self.environment.applied;
-        let is_for_watchers = |instruction: &Instruction| {
-            matches!(instruction, Instruction::Notify(_) | Instruction::Origin(_))
+        // An expiry cursor that is out of date only costs time.
+        let is_harmless = |instruction: &Instruction| {
+            matches!(instruction, Instruction::Notify(_) | Instruction::Origin(_) | Instruction::AdvanceExpiryCursor(_))
         };
         !self.sealed
-            && self.overlay.instructions.iter().all(is_for_watchers)
+            && self.overlay.instructions.iter().all(is_harmless)
             && matches!(self.state.slots, Cow::Borrowed(_))
             && self.state.control.migrations.has_frozen_slots()
                 == applied.control.migrations.has_frozen_slots()
@@ -328,7 +331,7 @@ fn run(
     txn: &mut Txn<'_>,
     transaction: &Transaction,
     entry_capacity: u64,
-    overfull: &mut Vec<u8>,
+    shortages: &mut Vec<Shortage>,
     body: impl FnOnce(&mut Txn<'_>) -> Result<Outcome, Failure>,
 ) -> Result<Outcome, Failure> {
     execute::admit(txn, transaction)?;
@@ -351,7 +354,7 @@ fn run(
         txn.check_sizes(
             sizes::upload_bytes(transaction),
             || sizes::is_exempt(caller, transaction),
-            overfull,
+            shortages,
         )?;
     }
     // The bookkeeping is not charged to the client.
@@ -395,6 +398,16 @@ impl<'a> Batch<'a> {
         }
     }
 
+    fn record_cleanup(&mut self, command: &InternalCommand, result: &Result<Outcome, Failure>) {
+        let database = match command {
+            InternalCommand::Cleanup => None,
+            InternalCommand::CleanDatabase(database) => Some(*database),
+            _ => return,
+        };
+        let has_more = matches!(result, Ok(Outcome::Executed(replies)) if replies[..] == [Reply::from_bool(true)]);
+        self.hints.record_cleanup(database, self.environment.now, has_more);
+    }
+
     fn is_full_at(&self, elapsed_us: u64) -> bool {
         let config = &self.environment.applied.config;
         self.sealed
@@ -435,7 +448,7 @@ impl<'a> Batch<'a> {
         let mut memory = None;
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
         let turn_end_us = now_us.saturating_add(self.environment.turn_us);
-        let mut receipt = request.receipt.map(Receipt::new);
+        let mut receipt = Receipt::of(request);
         for transaction in &request.transactions {
             // Stop once the batch or the response is full. The router submits the rest again.
             let exclusive = transaction.commands.iter().any(Command::is_exclusive);
@@ -465,6 +478,9 @@ impl<'a> Batch<'a> {
             let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, budget, |txn| {
                 execute::run(txn, transaction)
             });
+            if let [Command::Internal(command)] = &transaction.commands[..] {
+                self.record_cleanup(command, &result);
+            }
             let had_effect = self.had_effect && result.is_ok();
             self.sealed = self.is_long || exclusive && self.has_effects;
             reply_bytes += result.as_ref().map_or(0, Outcome::size);

@@ -45,7 +45,7 @@ impl Batch<'_> {
         // Try the command once, as if it did not block.
         let budget = self.budget_for(request, effort);
         let mut resolved = None;
-        let receipt = request.receipt.map(Receipt::new);
+        let receipt = Receipt::of(request);
         let mut result = self.evaluate_transaction(
             (request, receipt.as_ref()),
             &request.transactions[0],
@@ -141,7 +141,7 @@ impl Batch<'_> {
         let Candidate { position: (rank, ticket), request, key } = candidate;
         let transaction = &request.transactions[0];
         let budget = self.budget_for(request, effort);
-        let receipt = request.receipt.map(Receipt::new);
+        let receipt = Receipt::of(request);
         let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, &budget, |txn| {
             blocking::resume(txn, &transaction.commands[0], Some(key))
         });

@@ -5,6 +5,7 @@
 //! added when the request ends. Those after the last effect are left out, because their transactions can run again.
 
 use crate::error::Result;
+use crate::kv::eval::request::Request;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome};
 use crate::kv::txn::Txn;
@@ -17,6 +18,8 @@ const OVERHEAD_BYTES: u64 = 128 << 10;
 
 pub(super) struct Receipt {
     id: ReceiptId,
+    /// The database that pays for the results.
+    database: u8,
     /// The results so far, unless the receipt is full.
     encoded: Vec<u8>,
     /// The length of those that end with the last effect.
@@ -28,8 +31,17 @@ pub(super) struct Receipt {
 }
 
 impl Receipt {
-    pub(super) fn new(id: ReceiptId) -> Receipt {
-        Receipt { id, encoded: Vec::new(), needed: 0, is_stored: false, is_outdated: false, is_full: false }
+    /// Returns `None` if the request wants no receipt.
+    pub(super) fn of(request: &Request) -> Option<Receipt> {
+        Some(Receipt {
+            id: request.receipt?,
+            database: request.payer().unwrap_or(0),
+            encoded: Vec::new(),
+            needed: 0,
+            is_stored: false,
+            is_outdated: false,
+            is_full: false,
+        })
     }
 
     /// Whether the request must end before its next write.
@@ -62,17 +74,17 @@ impl Receipt {
         let mut results = self.encoded.clone();
         if !is_large {
             encode_result(Ok(outcome), &mut results)?;
-            return receipts::store(txn, self.id, Some(results.into()), false);
+            return receipts::store(txn, self.id, self.database, Some(results.into()), false);
         }
         // The write must not fail for the sake of a failover that may never come.
         let bytes = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
         let bytes = (results.len() + bytes) as u64 + outcome.chunked_bytes();
         if !has_disk_space() || !txn.can_write(bytes + OVERHEAD_BYTES)? {
-            return receipts::store(txn, self.id, None, self.is_stored);
+            return receipts::store(txn, self.id, self.database, None, self.is_stored);
         }
         results.reserve_exact(bytes as usize + 1 - results.len());
         encode_result(Ok(&txn.inline_values(outcome)?), &mut results)?;
-        receipts::store(txn, self.id, Some(results.into()), self.is_stored)
+        receipts::store(txn, self.id, self.database, Some(results.into()), self.is_stored)
     }
 
     /// Adds the final result of the next transaction. `is_last` saves the work if no other follows.
@@ -100,6 +112,6 @@ impl Receipt {
     /// Stores the results up to the last effect.
     pub(super) fn update(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         self.encoded.truncate(self.needed);
-        receipts::store(txn, self.id, Some(self.encoded.into()), true)
+        receipts::store(txn, self.id, self.database, Some(self.encoded.into()), true)
     }
 }

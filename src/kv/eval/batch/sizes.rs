@@ -1,7 +1,7 @@
 //! Keeps databases within their size limits while a batch is evaluated.
 //!
-//! Eviction directly follows the write that needs it, as a transaction of its own in the same entry. The queue charges
-//! its time to the writer, so a cache that is written quickly slows down its own clients.
+//! Eviction or expiry directly follows the write that needs it, as a transaction of its own in the same entry. The queue
+//! charges its time to the writer, so a cache that is written quickly slows down its own clients.
 
 use super::Batch;
 use crate::access::Caller;
@@ -11,7 +11,7 @@ use crate::kv::eval::execute;
 use crate::kv::eval::request::{Atomicity, Transaction};
 use crate::kv::migration;
 use crate::kv::model::{Failure, entry, is_staging_key};
-use crate::kv::txn::{Budget, Txn};
+use crate::kv::txn::{Budget, Environment, Shortage, Txn};
 use crate::kv::types::command::Command;
 use std::cmp::Reverse;
 
@@ -36,38 +36,76 @@ pub(super) fn upload_bytes(transaction: &Transaction) -> u64 {
 }
 
 impl Batch<'_> {
-    /// Takes one step of eviction in each database that the last transaction has found above its limit. Cleanup, or
-    /// the next writer, does what remains.
+    /// Takes one step against each shortage that the last transaction has met. Cleanup, or the next writer, does what
+    /// remains. Returns whether a write that was rejected at a limit may fit now, or soon.
     #[inline(never)]
-    pub(super) fn evict(&mut self) {
-        let caller = Caller::admin();
-        let budget = Budget::internal(self.elapsed_us);
-        while let Some(database) = self.overfull.pop() {
-            let capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes());
-            let deletions = Some(&mut self.hints.deletions);
-            let mut txn =
-                Txn::new(&self.environment, &caller, &budget, &self.state, &mut self.overlay, deletions);
-            txn.max_written_bytes = capacity as u64;
-            let result = execute::catch_panic(|| {
-                let has_more = txn.make_room(database)?;
-                migration::record_changes(&mut txn)?;
-                Ok(has_more)
-            });
-            let changes = txn.into_changes();
-            let result = result.and_then(|has_more| {
-                if self.overlay.has_pending() {
-                    self.space.admit(self.overlay.pending_bytes(), false)?;
-                    self.commit(changes)?;
+    pub(super) fn make_room(&mut self) -> bool {
+        let mut may_fit = false;
+        while let Some(shortage) = self.shortages.pop() {
+            match shortage {
+                Shortage::Overfull(database) => {
+                    if self.take_step(|txn| txn.evict_overshoot(database)) != Some(false) {
+                        self.hints.request_cleanup(database);
+                    }
                 }
-                Ok(has_more)
-            });
-            self.overlay.abort();
-            match result {
-                Ok(false) => {}
-                Err(Failure::Storage(error)) => self.fail(error),
-                Ok(true) | Err(_) => self.hints.request_cleanup(),
+                Shortage::Garbage(database) => self.hints.request_cleanup(database),
+                Shortage::Full { database, missing_bytes } => {
+                    may_fit = self.expire_for(database, missing_bytes);
+                    if !may_fit {
+                        let Environment { applied, now, wall_offset, .. } = self.environment;
+                        applied.config.rejected_at.lock().insert(database, now.saturating_add_signed(wall_offset));
+                    }
+                }
             }
         }
+        may_fit
+    }
+
+    /// Removes expired keys of `database`. Returns whether that has freed `bytes`, or may yet do so.
+    fn expire_for(&mut self, database: u8, bytes: u64) -> bool {
+        let cursors = self.environment.expiry_cursors;
+        if !cursors.is_due(database, self.environment.now) || self.fully_expired.contains(&database) {
+            return false;
+        }
+        let step = self.take_step(|txn| {
+            let bytes_before = txn.count_of(database).bytes;
+            let has_more = txn.expire_keys(database, &mut { txn.config().step_rows }, txn.environment.turn_us)?;
+            Ok((has_more, bytes_before - txn.count_of(database).bytes))
+        });
+        let Some((has_more, freed_bytes)) = step else { return false };
+        if !has_more {
+            self.fully_expired.push(database);
+        }
+        has_more || freed_bytes >= bytes as i64
+    }
+
+    /// Runs `step` as a transaction that only removes data. Returns `None` if it has failed.
+    fn take_step<T>(&mut self, step: impl FnOnce(&mut Txn<'_>) -> Result<T, Failure>) -> Option<T> {
+        let caller = Caller::admin();
+        let budget = Budget::internal(self.elapsed_us);
+        let capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes());
+        let deletions = Some(&mut self.hints.deletions);
+        let mut txn = Txn::new(&self.environment, &caller, &budget, &self.state, &mut self.overlay, deletions);
+        txn.max_written_bytes = capacity as u64;
+        let result = execute::catch_panic(|| {
+            let value = step(&mut txn)?;
+            migration::record_changes(&mut txn)?;
+            Ok(value)
+        });
+        let changes = txn.into_changes();
+        let result = result.and_then(|value| {
+            if self.overlay.has_pending() {
+                self.space.admit(self.overlay.pending_bytes(), false)?;
+                self.commit(changes)?;
+            }
+            Ok(value)
+        });
+        self.overlay.abort();
+        if let Err(Failure::Storage(error)) = result {
+            self.fail(error);
+            return None;
+        }
+        result.ok()
     }
 
     /// Adds the group's largest databases to the error for a full disk, if `caller` may know all of them.

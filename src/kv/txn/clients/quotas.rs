@@ -1,4 +1,4 @@
-//! Counts the sessions and uploads of each tenant.
+//! Counts the sessions and uploads of each tenant, and the size of the receipts of each database.
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
@@ -20,12 +20,17 @@ pub fn adjust_quota(txn: &mut Txn<'_>, quota: Counted, tenant: Tenant, delta: i6
         Counted::Sessions => keys::session_count(tenant.0),
         Counted::Uploads => keys::upload_count(tenant.0),
     };
-    let stored = txn.get(&row)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
+    adjust_count(txn, &row, delta)
+}
+
+/// Adds `delta` to the count in `row`, and returns the result.
+pub(super) fn adjust_count(txn: &mut Txn<'_>, row: &[u8], delta: i64) -> Result<u64, Failure> {
+    let stored = txn.get(row)?.map_or(Ok([0; 8]), <[u8; 8]>::try_from);
     let stored = stored.map_err(|_| Error::new(ErrorCode::Corrupt, "a tenant's count is corrupt"))?;
     let count = u64::from_le_bytes(stored).saturating_add_signed(delta);
     match count {
-        0 => txn.delete_row(&row)?,
-        _ => txn.put(&row, &count.to_le_bytes())?,
+        0 => txn.delete_row(row)?,
+        _ => txn.put(row, &count.to_le_bytes())?,
     }
     Ok(count)
 }

@@ -7,6 +7,7 @@
 //! If there is none, the group stores an empty one, after which the lost request can have no effect. The router then
 //! continues with the first transaction that the receipt lacks. Receipts therefore need not migrate with their slots.
 
+use super::quotas::adjust_count;
 use super::sessions::{self, Remembered, Session, SessionId};
 use crate::access::Tenant;
 use crate::encoding::codec::{self, Blob};
@@ -21,6 +22,8 @@ use serde::{Deserialize, Serialize};
 
 /// Longer results are stored in rows of their own, which keeps them out of the index.
 const MAX_INLINE_BYTES: usize = 400;
+/// Those rows may take as much space as the size limit of their database, or this many bytes if that is more.
+const MIN_BUDGET_BYTES: u64 = 32 << 20;
 
 /// Identifies a request and its receipt. A session has at most one request in flight to each group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,8 +37,9 @@ pub struct ReceiptId {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum StoredResults {
     Inline(Blob),
-    /// In this many rows. Clearing the group deletes them.
-    Parts(u32),
+    /// In `count` rows. Clearing the group deletes them. If they count against the budget of a database, `charge` has that
+    /// database and their size.
+    Parts { count: u32, charge: Option<(u8, u32)> },
     /// There was no room for them.
     Omitted,
 }
@@ -56,7 +60,7 @@ pub fn encode_result(result: Result<&Outcome, &Error>, encoded: &mut Vec<u8>) ->
 }
 
 /// Stores the receipt `id`, without its results if they are `None`. `is_update` says whether this request has stored
-/// one before.
+/// one before. `database` pays for the results, which are left out if they exceed its budget.
 ///
 /// # Errors
 ///
@@ -64,6 +68,7 @@ pub fn encode_result(result: Result<&Outcome, &Error>, encoded: &mut Vec<u8>) ->
 pub fn store(
     txn: &mut Txn<'_>,
     id: ReceiptId,
+    database: u8,
     results: Option<Blob>,
     is_update: bool,
 ) -> Result<(), Failure> {
@@ -74,7 +79,7 @@ pub fn store(
             .outcome(ErrorOutcome::NothingWritten)
             .into());
     }
-    replace(txn, id, previous, results)
+    replace(txn, id, previous, database, results)
 }
 
 /// Replies with the encoded results of request `id`, and makes sure that there will be no more.
@@ -93,13 +98,13 @@ pub fn resolve(txn: &mut Txn<'_>, id: ReceiptId) -> Result<Reply, Failure> {
             return Err(Error::unknown_outcome("the sender has given up on this request").into());
         }
         previous => {
-            replace(txn, id, previous, Some(Blob::default()))?;
+            replace(txn, id, previous, 0, Some(Blob::default()))?;
             return Ok(Reply::Bytes(Blob::default()));
         }
     };
     match session.reply {
         Remembered::Receipt(StoredResults::Inline(results)) => Ok(Reply::Bytes(results)),
-        Remembered::Receipt(StoredResults::Parts(count)) => {
+        Remembered::Receipt(StoredResults::Parts { count, .. }) => {
             let mut results = Vec::new();
             for row in (0..count).map(|number| keys::receipt_part(&id.session, number)) {
                 txn.load(&row)?.ok_or_else(lost)?;
@@ -111,44 +116,62 @@ pub fn resolve(txn: &mut Txn<'_>, id: ReceiptId) -> Result<Reply, Failure> {
     }
 }
 
-/// Deletes the rows of a receipt's results, except for the first `kept`.
-pub(super) fn delete_parts(
-    txn: &mut Txn<'_>,
-    id: &SessionId,
-    session: &Session,
-    kept: u32,
-) -> Result<(), Failure> {
-    let Remembered::Receipt(StoredResults::Parts(count)) = session.reply else { return Ok(()) };
-    (kept..count).try_for_each(|number| txn.delete_row(&keys::receipt_part(id, number)))
+/// Frees the budget of a receipt's results, and deletes their rows.
+pub(super) fn release(txn: &mut Txn<'_>, id: &SessionId, session: &Session) -> Result<(), Failure> {
+    let Remembered::Receipt(StoredResults::Parts { count, charge }) = session.reply else { return Ok(()) };
+    if let Some((database, bytes)) = charge {
+        adjust_count(txn, &keys::receipt_bytes(database), -i64::from(bytes))?;
+    }
+    (0..count).try_for_each(|number| txn.delete_row(&keys::receipt_part(id, number)))
 }
 
 fn replace(
     txn: &mut Txn<'_>,
     id: ReceiptId,
     previous: Option<Session>,
+    database: u8,
     results: Option<Blob>,
 ) -> Result<(), Failure> {
-    let mut parts = 0;
-    let stored = match results {
-        None => StoredResults::Omitted,
-        Some(results) if results.len() <= MAX_INLINE_BYTES => StoredResults::Inline(results),
-        Some(results) => {
-            for part in results.chunks(CHUNK_SIZE) {
-                let header = record::encode(&Meta { checksum: checksum(part), ..Meta::default() }, &[]);
-                let part = Blob(results.0.slice_ref(part));
-                txn.write(&keys::receipt_part(&id.session, parts), Contents::of_value(&header, &part), None)?;
-                parts += 1;
-            }
-            StoredResults::Parts(parts)
-        }
-    };
     // A router bounds the number of its sessions, and shares them among the tenants.
     let tenant = Tenant::ADMIN;
     match previous {
-        Some(previous) => delete_parts(txn, &id.session, &previous, parts)?,
+        Some(previous) => release(txn, &id.session, &previous)?,
         None => drop(sessions::open(txn, &id.session, tenant)?),
     }
+    let stored = match results {
+        None => StoredResults::Omitted,
+        Some(results) if results.len() <= MAX_INLINE_BYTES => StoredResults::Inline(results),
+        Some(results) => store_parts(txn, &id.session, database, &results)?,
+    };
     let reply = Remembered::Receipt(stored);
     Session { number: id.number, time: sessions::now(txn), tenant, fingerprint: 0, reply }
         .save(txn, &id.session)
+}
+
+fn store_parts(
+    txn: &mut Txn<'_>,
+    session: &SessionId,
+    database: u8,
+    results: &Blob,
+) -> Result<StoredResults, Failure> {
+    // A database without a limit shares the disk.
+    let mut charge = None;
+    if let Some(limit) = txn.control().policy(database).max_size {
+        let bytes = u32::try_from(results.len()).unwrap_or(u32::MAX);
+        let row = keys::receipt_bytes(database);
+        if adjust_count(txn, &row, bytes.into())? > limit.max(MIN_BUDGET_BYTES) {
+            adjust_count(txn, &row, -i64::from(bytes))?;
+            return Ok(StoredResults::Omitted);
+        }
+        charge = Some((database, bytes));
+    }
+
+    let mut count = 0;
+    for part in results.chunks(CHUNK_SIZE) {
+        let header = record::encode(&Meta { checksum: checksum(part), ..Meta::default() }, &[]);
+        let part = Blob(results.0.slice_ref(part));
+        txn.write(&keys::receipt_part(session, count), Contents::of_value(&header, &part), None)?;
+        count += 1;
+    }
+    Ok(StoredResults::Parts { count, charge })
 }

@@ -106,14 +106,17 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     };
     let (from, to) = keys::session_ages_until(cutoff);
     let rows = txn.scan_keys(&from, &to, txn.config().step_rows)?;
-    for row in &rows {
+    for (number, row) in rows.iter().enumerate() {
+        if number > 0 && txn.budget.spent_us() >= txn.environment.turn_us {
+            return Ok(true);
+        }
         txn.delete_row(row)?;
         let Some((_, id)) = keys::decode_session_age(row) else { continue };
         match Session::load(txn, &id)? {
             Some(session) if session.time > cutoff => txn.put(&keys::session_age(session.time, &id), &[])?,
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;
-                receipts::delete_parts(txn, &id, &session, 0)?;
+                receipts::release(txn, &id, &session)?;
                 txn.counters_mut().sessions = txn.counters().sessions.saturating_sub(1);
                 adjust_quota(txn, Counted::Sessions, session.tenant, -1)?;
             }

@@ -160,45 +160,32 @@ impl Txn<'_> {
     }
 
     /// Takes one step to evict what writers have added to `database` beyond its limit. Returns whether more remains.
-    pub fn make_room(&mut self, database: u8) -> Result<bool, Failure> {
+    pub fn evict_overshoot(&mut self, database: u8) -> Result<bool, Failure> {
         let Some(state) = self.limited(database) else { return Ok(false) };
         let bytes = self.removable_bytes(database).saturating_sub(state.excess);
         Ok(self.remove_keys(database, state, bytes)? < bytes)
     }
 
-    /// Takes one step to shrink a database that is above its limit or is being dropped. Returns whether to continue.
-    pub(super) fn shrink_databases(&mut self) -> Result<bool, Failure> {
-        let databases: Vec<u8> = self.control().databases.keys().copied().collect();
-        let mut due = Vec::new();
-        for &database in &databases {
-            self.prepare_for_eviction(database);
-            let Some(state) = self.limited(database) else { continue };
-            // The deletions would keep a migration from catching up.
-            let is_throttled = self.active_throttle().is_some()
-                && self.migrations().records_changes_to(first_slot(database));
-            let bytes = self.removable_bytes(database);
-            if bytes > 0 && !is_throttled {
-                due.push((database, state, bytes));
-            }
+    /// Takes one step to shrink `database` if it is above its limit or is being dropped. Returns whether to continue.
+    pub(super) fn shrink_database(&mut self, database: u8) -> Result<bool, Failure> {
+        let Some(state) = self.limited(database) else { return Ok(false) };
+        // The deletions would keep a migration from catching up.
+        let is_throttled =
+            self.active_throttle().is_some() && self.migrations().records_changes_to(first_slot(database));
+        let bytes = if is_throttled { 0 } else { self.removable_bytes(database) };
+        let removed = if bytes > 0 { self.remove_keys(database, state, bytes)? } else { 0 };
+        if removed > 0 && removed >= bytes && state.policy.dropping {
+            self.request_compaction();
         }
 
-        // A random choice keeps a large database from holding up the others.
-        if !due.is_empty() {
-            let (database, state, bytes) = due[self.random() as usize % due.len()];
-            if self.remove_keys(database, state, bytes)? >= bytes && state.policy.dropping {
-                self.request_compaction();
-            }
-        }
-
-        // Writers must not take back what a database has lost of its excess.
-        for database in databases {
-            let Some(state) = self.limited(database).filter(|state| state.excess > 0) else { continue };
+        // Writers must not take back what the database has lost of its excess.
+        if let Some(state) = self.limited(database) {
             let excess = state.overshoot(self.count_of(database));
             if excess < state.excess {
                 self.control_mut().databases.insert(database, DatabaseState { excess, ..state });
             }
         }
-        Ok(!due.is_empty())
+        Ok(removed < bytes)
     }
 
     /// Returns how many bytes of keys the policy of `database` tells this group to remove now. A database that the
@@ -209,7 +196,7 @@ impl Txn<'_> {
             return 0;
         }
         let count = self.count_of(database);
-        let key_bytes = (count.bytes - count.uploading).unsigned_abs();
+        let key_bytes = count.key_bytes().unsigned_abs();
         if state.policy.dropping {
             key_bytes
         } else if state.policy.evict {
@@ -251,7 +238,7 @@ impl Txn<'_> {
                 self.delete_record(key, &stored, Change::Evicted)?;
                 state.evicted_keys += 1;
             }
-            removed += key.len() as u64 + stored.meta.stored_size();
+            removed += key.len() as u64 + stored.meta.logical_size();
             fruitless_laps = 0;
         }
         if removed > 0 {
@@ -262,7 +249,7 @@ impl Txn<'_> {
 
     fn is_step_over(&self) -> bool {
         self.overlay.pending_bytes() >= MAX_STEP_BYTES
-            || self.budget.spent_us() >= self.config().batch_time_us / 2
+            || self.budget.spent_us() >= self.environment.turn_us / 2
     }
 
     fn last_use(&self, key: &[u8], meta: &Meta) -> u64 {

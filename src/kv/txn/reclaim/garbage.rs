@@ -3,7 +3,7 @@
 
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::Failure;
+use crate::kv::model::{Failure, KeyCount};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::tree::TreeId;
 use crate::kv::txn::Txn;
@@ -58,6 +58,12 @@ impl Garbage {
 
     pub fn encode(&self) -> Result<Vec<u8>> {
         postcard::to_allocvec(self).map_err(encoding_error)
+    }
+
+    /// Returns what the row adds to the count of its database. Even a row without data counts.
+    pub fn count(&self) -> KeyCount {
+        const ROW_BYTES: i64 = 64;
+        KeyCount { garbage: ROW_BYTES + self.bytes as i64, ..KeyCount::default() }
     }
 
     /// Deletes about `allowance` rows, and decreases it accordingly. Returns whether all rows are gone.
@@ -131,15 +137,27 @@ impl Garbage {
 }
 
 impl Txn<'_> {
+    /// Adds a garbage row of `slot` to the counts of its group and its database.
+    pub fn count_garbage(&mut self, slot: u16, garbage: &Garbage) {
+        let counters = self.counters_mut();
+        counters.unreferenced += 1;
+        counters.unreferenced_bytes += garbage.bytes;
+        self.overlay.count_deltas.push((slot, garbage.count()));
+    }
+
+    /// Reverses [`Txn::count_garbage`].
+    pub fn uncount_garbage(&mut self, slot: u16, garbage: &Garbage) {
+        self.counters_mut().remove_unreferenced(1, garbage.bytes);
+        self.overlay.count_deltas.push((slot, KeyCount::default() - garbage.count()));
+    }
+
     /// Adds a garbage row for the rows under the given slot and ID.
     pub(in crate::kv::txn) fn add_garbage(
         &mut self,
         (slot, id): (u16, u64),
         garbage: &Garbage,
     ) -> Result<(), Failure> {
-        let counters = self.counters_mut();
-        counters.unreferenced += 1;
-        counters.unreferenced_bytes += garbage.bytes;
+        self.count_garbage(slot, garbage);
         // A tree can have many garbage rows, but each page is detached only once.
         let part = match &garbage.rows {
             Dropped::Subtrees(pages) => pages.first().copied().unwrap_or_default(),

@@ -2,5 +2,6 @@
 
 pub mod cleanup;
 pub mod eviction;
+pub mod expiry;
 pub mod garbage;
 mod recent_reads;

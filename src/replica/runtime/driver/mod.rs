@@ -527,7 +527,7 @@ where
         let is_disk_exhausted = space.admit(0, false).is_err();
         let free = free.map(|free| free.bytes);
         let is_deleting = self.delete_unpinned_files();
-        self.release_backups(space.is_short(true), is_deleting);
+        self.release_snapshots(free, space.is_short(true), is_deleting);
         let awaits_history =
             self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
         if is_disk_exhausted {

@@ -1,4 +1,4 @@
-//! Frees the disk space that watchers and backups hold when writes need that space.
+//! Frees the disk space that watchers, slow readers and backups hold when writes need that space.
 //!
 //! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
 //! history is released immediately. Writes that do not fit wait for the release to finish instead of being
@@ -114,12 +114,18 @@ where
         Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
     }
 
-    /// Ends the backups that are being read if they keep files from being deleted while space `is_short`. Called once
-    /// per tick.
-    pub(super) fn release_backups(&mut self, is_short: bool, is_deleting: bool) {
+    /// Ends the backups and streamed replies that keep files from being deleted while space `is_short`. Those of clients
+    /// end sooner, once they may have cost half of the `free` space. Called once per tick.
+    pub(super) fn release_snapshots(&mut self, free: Option<u64>, is_short: bool, is_deleting: bool) {
         let is_pinned = is_short && !is_deleting && self.member.state().value_log().has_retired_files();
         self.release.pinned_ticks = if is_pinned { self.release.pinned_ticks + 1 } else { 0 };
-        if self.release.pinned_ticks < MAX_PINNED_TICKS {
+        let is_urgent = self.release.pinned_ticks >= MAX_PINNED_TICKS;
+        let room = free.unwrap_or(u64::MAX).saturating_sub(self.environment.reserve);
+        let released = self.inbox.shared.release_costly_holds(room, is_urgent);
+        if released > 0 {
+            log::warn!("ending {released} slow replies, because writes need the disk space that they hold");
+        }
+        if !is_urgent {
             return;
         }
         let mut offers = self.inbox.shared.offers.lock();

@@ -316,7 +316,7 @@ impl<M: StateMachine> Replica<M> {
         self.shared.snapshot()
     }
 
-    /// Keeps `snapshot` until the result is dropped or the replica stops.
+    /// Keeps `snapshot` until the result is dropped, or until the replica stops or needs the disk space.
     pub fn hold(&self, snapshot: &Arc<Snapshot<M>>) -> Result<HeldSnapshot<M>> {
         self.shared.hold(snapshot)
     }
@@ -478,6 +478,9 @@ impl<M: StateMachine> Replica<M> {
             Offer { name, view, state, bytes, published: Some(Arc::new(snapshot.published.clone())) },
         );
         drop(offers);
+        if is_for_client {
+            self.shared.hold_download(id);
+        }
         self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
         Ok(())
     }
