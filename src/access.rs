@@ -116,8 +116,15 @@ impl fmt::Display for Databases {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DatabaseId {
     pub number: u8,
-    /// See [`DatabaseSettings::generation`](crate::api::DatabaseSettings::generation).
+    /// See [`DatabasePolicy::generation`](crate::api::DatabasePolicy::generation).
     pub generation: u32,
+}
+
+/// The current owner of a number, according to the policy with this [`revision`](crate::api::DatabasePolicy::revision).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    pub database: DatabaseId,
+    pub revision: (u64, u64),
 }
 
 /// The permissions of an authenticated client.

@@ -37,7 +37,7 @@ impl Sizes {
     pub fn record(&self, databases: &[DatabaseStatus]) {
         let time = wall_clock_ms();
         let measure = |database: &DatabaseStatus| {
-            Some((database.number, database.settings.generation, database.bytes?))
+            Some((database.number, database.settings.policy.generation, database.bytes?))
         };
         let mut samples = self.0.lock();
         // The clock may have been set back.
@@ -54,8 +54,8 @@ impl Sizes {
         for sample in self.0.lock().iter().filter(|sample| sample.time > time) {
             let mut bytes = BTreeMap::new();
             for &(number, generation, size) in &sample.sizes {
-                let exists =
-                    generation == view.databases.get(&number).map_or(0, |settings| settings.generation);
+                let exists = generation
+                    == view.databases.get(&number).map_or(0, |settings| settings.policy.generation);
                 if exists && viewer.databases().contains(number) {
                     bytes.insert(number, size);
                 }

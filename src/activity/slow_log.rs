@@ -130,7 +130,7 @@ impl Log {
         earlier.saturating_sub(self.totals_at_tick[cause as usize].load(Relaxed))
     }
 
-    fn add(&self, execution: Execution<'_>, mut summary: Summary, cause: Cause, error: Option<String>) {
+    fn add(&self, execution: Execution<'_>, summary: Summary, cause: Cause, error: Option<String>) {
         let Execution { count: pipelined, duration_us, cost } = execution;
         let phases = execution.phases();
         // The figures are those of the whole pipeline, which may have used other keys.

@@ -9,7 +9,6 @@ use super::topology::{DatabaseCommand, Topology};
 use crate::api::slots::{DATABASE_COUNT, database_slot, database_slots};
 use crate::api::{DatabaseReport, Layout, MigrationPhase, WorkerReport};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
 
 /// The number of databases that Redis has by default. Applications select these without asking anyone.
 pub const REDIS_DATABASES: u8 = 16;
@@ -23,11 +22,7 @@ fn part(reports: &Reports, group: u32, number: u8) -> Option<&DatabaseReport> {
 }
 
 /// Returns the numbers that a new database may get if they are empty, the best first.
-pub fn free_numbers(
-    topology: &Topology,
-    reports: &Reports,
-    group: Option<u32>,
-) -> Vec<u8> {
+pub fn free_numbers(topology: &Topology, reports: &Reports, group: Option<u32>) -> Vec<u8> {
     let room = room_by_group(topology, reports);
     let mut ranked = Vec::new();
     for number in REDIS_DATABASES..DATABASE_COUNT {

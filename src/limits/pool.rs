@@ -142,7 +142,11 @@ impl Pool {
 
     fn fits(&self, held: &BTreeMap<Tenant, usize>, tenant: Tenant, more: usize) -> bool {
         let own = held.get(&tenant).copied().unwrap_or(0);
-        self.limit().checked_sub(self.held()).is_some_and(|free| is_within_share(tenant, own, more, free))
+        let Some(free) = self.limit().checked_sub(self.held()) else { return false };
+        // The last unit is for a database that has none, so one with two tenants cannot take all of a small pool.
+        let has_sibling =
+            || tenant.sibling().is_some_and(|sibling| held.get(&sibling).is_some_and(|held| *held > 0));
+        is_within_share(tenant, own, more, free) && !(more == free && has_sibling())
     }
 
     fn add(&self, held: &mut BTreeMap<Tenant, usize>, tenant: Tenant, amount: usize) {
@@ -265,6 +269,15 @@ mod tests {
         assert_eq!(POOL.largest_holder(), Some(Tenant(7)));
         drop(held);
         assert_eq!(POOL.held(), 0);
+    }
+
+    #[test]
+    fn readers_and_writers_of_one_database_leave_the_last_unit_to_another() {
+        static POOL: Pool = Pool::new("things", Capacity::Fixed(2));
+        let writers = crate::access::Caller::writer_of(1).tenant();
+        let _held = POOL.reserve(writers, 1).unwrap();
+        assert!(POOL.reserve(writers.sibling().unwrap(), 1).is_err());
+        assert!(POOL.reserve(crate::access::Caller::writer_of(2).tenant(), 1).is_ok());
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::master::Master;
 use super::shared::Shared;
 use super::storage::Lifecycle;
 use super::worker::Worker;
+use crate::access::Generation;
 use crate::api::{ClusterView, NodeKind};
 use crate::clock::Instant;
 use crate::cluster::topology::RecoveredTopology;
@@ -80,6 +81,10 @@ impl Roles {
 impl router::Host for Roles {
     fn view(&self) -> Arc<ClusterView> {
         self.shared.view()
+    }
+
+    fn retire_tokens(&self, generations: &[Generation]) {
+        self.shared.retire_tokens(generations);
     }
 
     fn newest_view(&self) -> Arc<ClusterView> {

@@ -130,7 +130,15 @@ impl BatchContext<'_> {
     /// Returns a context without limits, in which no time passes.
     pub fn at(term: u64, time: GroupTime) -> Self {
         let space = DiskAdmission::default();
-        BatchContext { term, time, space, max_effect_bytes: u64::MAX, is_contended: false, elapsed_us: &|| 0, cancelled: None }
+        BatchContext {
+            term,
+            time,
+            space,
+            max_effect_bytes: u64::MAX,
+            is_contended: false,
+            elapsed_us: &|| 0,
+            cancelled: None,
+        }
     }
 }
 

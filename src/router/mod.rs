@@ -51,7 +51,7 @@ pub use scripts::compile::compile_script;
 pub use streaming::download::Download;
 pub use streaming::upload::Put;
 
-use crate::access::Caller;
+use crate::access::Generation;
 use crate::api::{ClusterView, FailingRequests, SlotSet};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
@@ -94,6 +94,8 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the error for routes in which no group owns slots. It is transient unless the cluster is known to have
     /// no workers.
     fn no_workers(&self) -> Error;
+    /// Revokes the tokens of the databases that these generations have replaced. Must not block.
+    fn retire_tokens(&self, generations: &[Generation]);
     /// Returns whether the node is shutting down.
     fn is_stopping(&self) -> bool;
 }

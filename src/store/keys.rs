@@ -463,7 +463,8 @@ pub fn cleanup_cursor(rows: RowRange, database: u8) -> Vec<u8> {
 
 /// Returns the part of `rows` that belongs to `database`. Their kind must have [`SlotSource::RowKey`].
 pub fn rows_of_database(rows: RowRange, database: u8) -> (Vec<u8>, Vec<u8>) {
-    let (first, end) = slots::database_slot(database).map_or((0, slots::HASH_SLOT_COUNT), |slot| (slot, slot + 1));
+    let (first, end) =
+        slots::database_slot(database).map_or((0, slots::HASH_SLOT_COUNT), |slot| (slot, slot + 1));
     [first, end].map(|slot| [rows.0, &slot.to_be_bytes()].concat()).into()
 }
 
@@ -665,7 +666,7 @@ mod tests {
         assert_eq!(member(Space::Index, 259, 258, b""), [0x0e, 1, 3, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(session_count(258), [0x01, 0x72, 0, 0, 0, 0, 0, 0, 1, 2]);
         assert_eq!(upload_count(258), [0x01, 0x75, 0, 0, 0, 0, 0, 0, 1, 2]);
-        assert_eq!(cleanup_cursor(UPLOADS), [0x01, 0x77, 0x04]);
+        assert_eq!(cleanup_cursor(UPLOADS, 5), [0x01, 0x77, 0x04, 5]);
         assert_eq!(decode_applied(&[7, 1, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 9]).unwrap(), (263, 2));
         assert!(decode_applied(&[0; 15]).is_err());
         for row in [chunk(259, 1, 2), upload(259, &[0; 16]), garbage(259, 7, 0)] {
@@ -685,11 +686,12 @@ mod tests {
             key_count(259),
             LINEAGE_ROW.to_vec(),
             FLUSH_ROW.to_vec(),
+            receipt_bytes(1),
             session_count(1),
             SLOTS_ROW.to_vec(),
             upload_count(1),
             CONTROL_ROW.to_vec(),
-            cleanup_cursor(UPLOADS),
+            cleanup_cursor(UPLOADS, 1),
             record(b"k"),
             chunk(259, 1, 2),
             upload(259, &id),

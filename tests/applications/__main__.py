@@ -37,7 +37,7 @@ def start_applications(deployment):
     """Puts two applications on each machine. Its load balancer prefers the leader of the first."""
     applications = []
     for number, spec in enumerate(APPLICATIONS):
-        urls = {variable: deployment.create_database(name) for variable, name in spec.databases.items()}
+        urls = {variable: deployment.create_database(db, *spec.options) for variable, db in spec.databases.items()}
         if number % 2 == 0:
             machine = deployment.add_client_machine(prefers=spec.databases["REDIS_URL"])
         applications.append(Application(spec, machine, {**urls, **deployment.trust}))

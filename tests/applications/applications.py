@@ -40,6 +40,8 @@ class Spec:
     progress: tuple
     # The seconds that the library itself waits before it connects or polls again.
     own_delay: float = 0
+    # The options of `catstore database create`.
+    options: tuple = ()
 
     @property
     def has_jobs(self):
@@ -65,6 +67,14 @@ APPLICATIONS = [
         [["php", "laravel/artisan", "queue:work"], ["php", "laravel/artisan", "visit"]],
         (*JOBS, "served"),
         own_delay=3,
+    ),
+    Spec(
+        "noisy neighbor",
+        {"REDIS_URL": "neighbor"},
+        [[PYTHON, "neighbor.py"]],
+        ("served",),
+        own_delay=10,
+        options=("--max-size", "20MiB", "--evict"),
     ),
 ]
 

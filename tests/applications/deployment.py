@@ -85,10 +85,10 @@ class Deployment:
         address = next(worker["address"] for worker in status["workers"] if worker["index"] == leader)
         return next(server for server in self.servers if address.startswith(f"{server.name}:"))
 
-    def create_database(self, name):
+    def create_database(self, name, *options):
         """Returns the URL that the command prints."""
         self.databases.append(name)
-        return self.run("database", "create", name).strip()
+        return self.run("database", "create", name, *options).strip()
 
     def add_client_machine(self, prefers):
         self.balancers.append(Balancer(self.site.add(f"client-{len(self.site.machines)}"), prefers))

@@ -20,14 +20,20 @@ pub const WRITER: Token = Token { secret: "writer-0123456789abcdef012345678", ro
 /// The tokens of database 0.
 pub const TENANT_READER: Token =
     Token { secret: "catdb0_1111111111111111111111111111111111111111111111111111111111111111", role: "read" };
-pub const TENANT_WRITER: Token =
-    Token { secret: "catdb0_2222222222222222222222222222222222222222222222222222222222222222", role: "write" };
+pub const TENANT_WRITER: Token = Token {
+    secret: "catdb0_2222222222222222222222222222222222222222222222222222222222222222",
+    role: "write",
+};
 /// The token of database 1.
-pub const DATABASE_WRITER: Token =
-    Token { secret: "catdb1_3333333333333333333333333333333333333333333333333333333333333333", role: "write" };
+pub const DATABASE_WRITER: Token = Token {
+    secret: "catdb1_3333333333333333333333333333333333333333333333333333333333333333",
+    role: "write",
+};
 /// The token of database 2, which must not be affected by the others.
-pub const BYSTANDER: Token =
-    Token { secret: "catdb2_4444444444444444444444444444444444444444444444444444444444444444", role: "write" };
+pub const BYSTANDER: Token = Token {
+    secret: "catdb2_4444444444444444444444444444444444444444444444444444444444444444",
+    role: "write",
+};
 
 impl Token {
     /// Opens a Redis connection with this token.
@@ -103,7 +109,8 @@ impl TenantCluster {
     /// Like [`TenantCluster::start`], but lets `adjust` change the spec of each server.
     pub fn start_with(size: usize, mut adjust: impl FnMut(NodeSpec) -> NodeSpec) -> TenantCluster {
         let env = TestEnv::new();
-        let lines = [ADMIN, MONITOR, READER, WRITER].map(|token| format!("{} {}\n", token.role, token.secret));
+        let lines =
+            [ADMIN, MONITOR, READER, WRITER].map(|token| format!("{} {}\n", token.role, token.secret));
         std::fs::write(env.path("cwd/tokens"), lines.concat()).expect("write the token file");
         let spec =
             |_| adjust(env.node_spec("server", free_port(), &["--token-file", "tokens", "--no-rebalance"]));
@@ -131,7 +138,8 @@ impl TenantCluster {
     /// Adds the token of a database, and names it after its role.
     fn add_token(&self, token: Token) {
         let (database, secret) = token.secret["catdb".len()..].split_once('_').expect("a database's token");
-        let body = json!({"name": token.role, "read_only": token.role == "read", "secret": secret}).to_string();
+        let body =
+            json!({"name": token.role, "read_only": token.role == "read", "secret": secret}).to_string();
         let path = format!("/tokens/{database}");
         wait_until("all servers accept the token", || {
             ADMIN.request(&mut Session::new(self.servers[0].port), "POST", &path, &[], Some(body.as_bytes()));

@@ -17,7 +17,6 @@ use crate::workload::{Generator, LARGE_VALUE_SIZE};
 use crate::world::{Caller, Response, World};
 use catstore::internals::access::{self, Role};
 use catstore::internals::cluster::membership::{index_of, raft_id};
-use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{
     Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
     Stop, StringCommand, Transaction,

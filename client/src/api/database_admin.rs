@@ -63,7 +63,8 @@ impl ClusterView {
 impl DatabaseSettings {
     /// Returns whether nothing is set, as in a database that has been dropped.
     pub fn is_default(&self) -> bool {
-        let policy = DatabasePolicy { revision: self.policy.revision, ..DatabasePolicy::default() };
+        let DatabasePolicy { revision, generation, .. } = self.policy;
+        let policy = DatabasePolicy { revision, generation, ..DatabasePolicy::default() };
         self.name.is_none() && self.pinned_to.is_none() && self.policy == policy
     }
 }

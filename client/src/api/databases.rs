@@ -31,6 +31,8 @@ pub struct DatabasePolicy {
     pub layout: Layout,
     /// Whether the database is being dropped. It then accepts no new data.
     pub dropping: bool,
+    /// How often a database with this number has been dropped. Its tokens see nothing of other generations.
+    pub generation: u32,
 }
 
 /// What the operator has set for a database. A database without an entry has the defaults. A dropped one keeps its
@@ -47,8 +49,6 @@ pub struct DatabaseSettings {
     pub temporary_pin: bool,
     /// The limit, and what happens there.
     pub policy: DatabasePolicy,
-    /// How often a database with this number has been dropped. Its tokens see nothing of earlier generations.
-    pub generation: u32,
 }
 
 /// The part of a database that is in the slots of one group.
@@ -101,7 +101,8 @@ impl DatabaseStatus {
     /// Says that the database [holds up others](DatabaseStatus::holds_up_others), if it does.
     pub fn time_warning(&self) -> Option<String> {
         let (name, percent) = (self.label(), self.time_percent);
-        self.holds_up_others.then(|| format!("database {name} holds up others: it takes {percent}% of its group's time"))
+        self.holds_up_others
+            .then(|| format!("database {name} holds up others: it takes {percent}% of its group's time"))
     }
 
     /// Returns how messages and commands refer to the database, such as `shop` or `7`.

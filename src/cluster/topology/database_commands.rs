@@ -6,7 +6,7 @@
 use super::databases::DatabaseToken;
 use super::{CommandResult, Topology, TopologyReply, reject};
 use crate::api::slots::DATABASE_COUNT;
-use crate::api::{DatabaseChange, DatabaseSettings, Layout, check_name, find_database};
+use crate::api::{DatabaseChange, DatabasePolicy, DatabaseSettings, Layout, check_name, find_database};
 use crate::error::{Error, ErrorCode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ pub struct SavedDatabases {
     pub version: (u64, u64),
     /// The databases that have settings or tokens.
     pub settings: BTreeMap<u8, DatabaseSettings>,
-    /// The [generations](DatabaseSettings::generation) of all databases that have ever been dropped.
+    /// The [generations](DatabasePolicy::generation) of all databases that have ever been dropped.
     pub generations: BTreeMap<u8, u32>,
     pub tokens: Vec<DatabaseToken>,
     /// The names of the groups that databases are pinned to. Another cluster gives them other IDs.
@@ -113,7 +113,10 @@ pub fn check_settings(number: u8, settings: &DatabaseSettings) -> Result<(), Err
     }
     // A shorter transaction is evaluated within a batch, whose budget is the same for all.
     if policy.max_transaction_ms.is_some_and(|limit| limit < 100) {
-        return invalid("the time limit must be at least 100 ms", "to remove it, use --max-transaction-time none");
+        return invalid(
+            "the time limit must be at least 100 ms",
+            "to remove it, use --max-transaction-time none",
+        );
     }
     if number > 0 && policy.layout != Layout::Auto {
         return invalid("every database but 0 is always whole", "omit --whole and --spread");
@@ -152,7 +155,8 @@ impl Topology {
     pub fn save_databases(&self) -> SavedDatabases {
         let claimed = (0..DATABASE_COUNT).filter(|number| !self.is_unclaimed(*number));
         let groups = self.databases.values().filter_map(|settings| settings.pinned_to);
-        let generations = self.databases.iter().map(|(number, settings)| (*number, settings.generation));
+        let generations =
+            self.databases.iter().map(|(number, settings)| (*number, settings.policy.generation));
         let super::Settings { notify_flags, rebalance, .. } = self.settings;
         SavedDatabases {
             cluster: (notify_flags != 0 || !rebalance).then_some(SavedSettings { notify_flags, rebalance }),
@@ -202,8 +206,9 @@ impl Topology {
             }
             DatabaseCommand::FinishDrop { number, revision } => {
                 self.check_revision(*number, *revision)?;
-                let generation = self.settings_of(*number).generation.wrapping_add(1);
-                self.store_settings(*number, DatabaseSettings { generation, ..DatabaseSettings::default() })?;
+                let generation = self.settings_of(*number).policy.generation.saturating_add(1);
+                let policy = DatabasePolicy { generation, ..DatabasePolicy::default() };
+                self.store_settings(*number, DatabaseSettings { policy, ..DatabaseSettings::default() })?;
             }
             DatabaseCommand::Supersede { number, revision } => {
                 let mut settings = self.settings_of(*number);
@@ -336,8 +341,8 @@ impl Topology {
                 None => self.active_groups().find(|group| *group == pinned),
             };
             let pinned_to = settings.pinned_to.and_then(same_group);
-            let mut restored =
-                DatabaseSettings { pinned_to, generation: current.generation, ..settings.clone() };
+            let mut restored = DatabaseSettings { pinned_to, ..settings.clone() };
+            restored.policy.generation = current.policy.generation;
             restored.policy.dropping = false;
             self.store_settings(number, restored)?;
             self.tokens.retain(|token| token.database != number || saved.tokens.contains(token));

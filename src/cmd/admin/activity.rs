@@ -1,13 +1,13 @@
 //! `catstore slowlog` and `catstore top`: show what makes a cluster slow.
 
 use crate::activity::top::keep_busiest;
-use crate::api::{DatabaseStatus, ClusterView, SlowLog, SlowRequest, Subject, Top, TopRow};
+use crate::api::{ClusterView, DatabaseStatus, SlowLog, SlowRequest, Subject, Top, TopRow};
+use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
 use crate::encoding::text::{self, or_dash};
 use crate::error::Result;
-use crate::client::Client;
 use std::collections::BTreeSet;
 
 const PHASE_COLUMNS: &str = "QUEUE\tEVALUATION\tFSYNC\tREPLICATION";

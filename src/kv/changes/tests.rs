@@ -192,7 +192,7 @@ fn values_match_the_event_version_or_are_omitted() {
     group.run(set("big", &"3".repeat(MAX_VALUE_BYTES + 1)));
     group.run(StringCommand::Set(Set { ttl: Ttl::from_millis(Some(1)), ..Set::new(key("t"), "4".into()) }));
     group.clock += 10;
-    group.run(InternalCommand::Cleanup);
+    group.run(InternalCommand::CleanDatabase(0));
     let expected = "put a=111,put b=222,put c=111,delete a,put d,delete b,put d=new,put big,put t=4,expire t";
     assert_eq!(drain(&mut merge, &groups, Vec::new()).join(","), expected);
 }

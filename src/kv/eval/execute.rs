@@ -40,11 +40,19 @@ pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
         return Ok(txn.caller().check_role(Role::Admin)?);
     }
     let role = match transaction.commands[..] {
-        [Command::Keyspace(KeyspaceCommand::Count(_))] if transaction.preconditions.is_empty() => Role::Monitor,
+        [Command::Keyspace(KeyspaceCommand::Count(_))] if transaction.preconditions.is_empty() => {
+            Role::Monitor
+        }
         _ if transaction.is_read_only() => Role::Read,
         _ => Role::Write,
     };
     txn.caller().check_role(role)?;
+    // A node that reaches no master still accepts the tokens of a database that has been dropped.
+    if let Some(database) = txn.caller().database_id()
+        && database.generation < txn.control().policy(database.number).generation
+    {
+        return Err(Error::new(ErrorCode::Forbidden, "the database of this token has been dropped").into());
+    }
     txn.environment.applied.check_adopted()?;
     // The sender has split a command by outdated routes, which must not cost the command its atomicity.
     if transaction.atomicity == Atomicity::Share && txn.slots().is_whole(0) {

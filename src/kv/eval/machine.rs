@@ -233,7 +233,9 @@ impl StateMachine for Keyspace {
                     digest = Some(DigestInstruction { id, members })
                 }
                 EntryItem::Instruction(Instruction::Compact) => needs_compaction = true,
-                EntryItem::Instruction(Instruction::AdvanceExpiryCursor(row)) => self.expiry_cursors.advance(row),
+                EntryItem::Instruction(Instruction::AdvanceExpiryCursor(row)) => {
+                    self.expiry_cursors.advance(row)
+                }
             }
         }
 

@@ -131,8 +131,7 @@ fn run_reads(
         has_run_script = transaction.has_script();
 
         // Run it on the snapshot.
-        let large = (budget != ReadBudget::Small)
-            .then(|| large_budget(config, transaction, elapsed_us));
+        let large = (budget != ReadBudget::Small).then(|| large_budget(config, transaction, elapsed_us));
         let budget = large.as_ref().unwrap_or(&small);
         let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
         txn.may_stream = large.is_some() && !has_run_script;

@@ -37,7 +37,8 @@ impl NewRequest {
         let tenant = txn.caller().tenant();
         let max_sessions = max_sessions(txn, transaction.database_of_keys());
         if self.opens_session && open(txn, &self.session, tenant)? > max_sessions {
-            let detail = format!("this token has used {max_sessions} request IDs in ten minutes, which is the limit");
+            let detail =
+                format!("this token has used {max_sessions} request IDs in ten minutes, which is the limit");
             let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }

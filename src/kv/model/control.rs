@@ -2,6 +2,7 @@
 
 use super::migrations::{Migrations, OutPhase};
 use super::{ArchiveHold, DatabaseCounts, DatabaseState, KeyCount, Lock, WholeUse, first_slot};
+use crate::access::{DatabaseId, Generation};
 use crate::api::slots::{HASH_SLOT_COUNT, SlotTable, database_slots};
 use crate::api::{DatabasePolicy, Layout, SlotSet};
 use crate::encoding::codec;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
-const FORMAT: u8 = 5;
+const FORMAT: u8 = 6;
 
 /// A group's migrations, its last clear, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,6 +61,18 @@ impl ControlState {
     /// Returns the policy that the group enforces for `database`.
     pub fn policy(&self, database: u8) -> DatabasePolicy {
         self.databases.get(&database).map(|state| state.policy).unwrap_or_default()
+    }
+
+    /// Returns the generation of each database whose number has had an earlier owner.
+    pub fn generations(&self) -> Vec<Generation> {
+        let policies = self.databases.iter().map(|(number, state)| (*number, state.policy));
+        let reused = policies.filter(|(_, policy)| policy.generation > 0);
+        reused
+            .map(|(number, DatabasePolicy { generation, revision, .. })| Generation {
+                database: DatabaseId { number, generation },
+                revision,
+            })
+            .collect()
     }
 
     /// Returns whether `policy` is newer than that of `database`, and can take effect now.

@@ -148,7 +148,12 @@ pub struct KeyCount {
 impl KeyCount {
     /// Returns only the sizes.
     pub fn sizes(self) -> KeyCount {
-        KeyCount { bytes: self.bytes, uploading: self.uploading, garbage: self.garbage, ..KeyCount::default() }
+        KeyCount {
+            bytes: self.bytes,
+            uploading: self.uploading,
+            garbage: self.garbage,
+            ..KeyCount::default()
+        }
     }
 
     /// Returns whether any key or field has a TTL.

@@ -87,10 +87,10 @@ fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
             let time = GroupTime { clock: group.clock, wall_offset: 0 };
             let context = BatchContext { elapsed_us, ..BatchContext::at(1, time) };
             let mut batch = group.machine.begin_batch(&*snapshot.view, context);
-            batch.evaluate(&Request::internal(InternalCommand::Cleanup), Effort::Heavy).unwrap();
+            batch.evaluate(&Request::internal(InternalCommand::CleanDatabase(0)), Effort::Heavy).unwrap();
             let payload = batch.finish().unwrap().payload;
             group.apply(payload.into());
-            assert!(group.machine.due(group.clock).is_some());
+            assert!(group.machine.due(group.clock).iter().any(|step| step.payer() == Some(0)));
             before - group.rows().len()
         };
         let slow = rows_deleted_with(20_000);

@@ -163,13 +163,21 @@ fn keyspace() -> Vec<String> {
     transcript.run("An unfinished upload", chunk("second", 0));
     transcript.run("Another unfinished upload", chunk("third", 0));
     transcript.group.clock += 60_000;
-    let cleanup = transcript.group.machine.due(transcript.group.clock).unwrap();
-    transcript.record("The cleanup, a minute later", &cleanup);
+    for cleanup in transcript.group.machine.due(transcript.group.clock) {
+        transcript.record("A step of the cleanup, a minute later", &cleanup);
+    }
 
     let spread = DatabasePolicy { revision: (1, 2), layout: Layout::Spread, ..DatabasePolicy::default() };
     let cache =
         DatabasePolicy { revision: (1, 3), max_size: Some(1000), evict: true, ..DatabasePolicy::default() };
     transcript.run("Policies", migrate(Step::SetPolicies(vec![(0, spread), (5, cache)])));
+    transcript.redis(5, "SET large LONGLONG");
+    let receipt = Some(receipts::ReceiptId { session: [7; 16], number: 3 });
+    let take = StringCommand::GetDelete(Key::new(5, "large".into()).unwrap());
+    transcript.record(
+        "A large receipt under a limit",
+        &Request { receipt, ..pipeline([Transaction::single(take)]) },
+    );
 
     let slot = key("string").slot();
     let slots = SlotSet::from_spans([SlotSpan { first: slot, last: slot }]);

@@ -149,7 +149,7 @@ impl Group {
     /// Advances the clock, and runs cleanup steps until no more are due. Returns the number of steps run.
     fn clean_up_after(&mut self, milliseconds: u64) -> usize {
         self.clock += milliseconds;
-        std::iter::from_fn(|| self.machine.due(self.clock).map(|request| self.submit(&request))).count()
+        std::iter::from_fn(|| self.machine.due(self.clock).pop().map(|request| self.submit(&request))).count()
     }
 
     fn watch(&mut self, name: &str) -> Transaction {
@@ -549,7 +549,8 @@ fn chunks_stay_readable_if_their_deletion_is_lost() {
     group.run(set("a", vec![7; 3 * MIB]));
     let mut view = group.snapshot().view;
     let mut at = group.machine.position();
-    for request in [pipeline([Transaction::single(delete("a"))]), Request::internal(InternalCommand::Cleanup)]
+    for request in
+        [pipeline([Transaction::single(delete("a"))]), Request::internal(InternalCommand::CleanDatabase(0))]
     {
         let time = GroupTime { clock: group.clock, wall_offset: 0 };
         let mut batch = group.machine.begin_batch(&*view, BatchContext::at(group.term, time));

@@ -1,6 +1,7 @@
 //! Tests for script semantics, the Lua libraries, and attacks on the sandbox.
 
 use super::*;
+use crate::access::DatabaseId;
 use crate::kv::txn::ScriptHandler;
 use crate::kv::types::script_call::execute_script_call;
 use rustix::time::{ClockId, clock_gettime};
@@ -127,6 +128,25 @@ fn a_reply_that_exhausts_the_memory_of_a_script_is_dropped() {
     let result = eval(&mut Group::with_config(config), "pcall(redis.call, 'get', 'k')");
     assert!(result.starts_with("aborted") && result.contains("1 MiB of memory"), "{result}");
     assert!(VALUE.is_unique());
+}
+
+#[test]
+fn a_script_writes_nothing_wherever_it_runs_out_of_memory() {
+    let scripts = ScriptConfig { handler: Some(execute_script_call), ..ScriptConfig::default() };
+    let mut config = Config { scripts, ..Config::default() };
+    for limits in [&mut config.light, &mut config.heavy, &mut config.long] {
+        limits.script_bytes = 1 << 20;
+    }
+    let mut group = Group::with_config(config);
+    // Each call allocates two strings: its argument and its result.
+    for padding in (600_000..1_000_000).step_by(7001) {
+        let source = format!(
+            "redis.call('set', 'k', 1) local kept = {{}} for i = 1, 8000 do kept[i] = false end \
+             local padding = ('x'):rep({padding}) for i = 1, 8000 do kept[i] = redis.sha1hex(i) end return #padding"
+        );
+        let result = eval(&mut group, &source);
+        assert_eq!(group.run(delete("k")), Reply::from_bool(result == padding.to_string()), "{result}");
+    }
 }
 
 #[test]
@@ -377,7 +397,11 @@ fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
             "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() {attack} end, type)"
         );
         let started = cpu_time();
-        let result = eval_as(&mut group, Caller::of_database(DatabaseId { number: 0, generation: prefix }, false), &source);
+        let result = eval_as(
+            &mut group,
+            Caller::of_database(DatabaseId { number: 0, generation: prefix }, false),
+            &source,
+        );
         let used = cpu_time() - started;
         assert!(result.starts_with("aborted") && result.contains(limit), "{attack:.200} => {result:.200}");
         assert!(used < Duration::from_secs(3), "{attack:.200} took {used:?} of CPU time");

@@ -3,6 +3,7 @@ use crate::access::Databases;
 use crate::api::DatabasePolicy;
 use crate::api::slots::database_slots;
 use crate::kv::migration::{Adopt, Step};
+use crate::kv::model::MAX_CLOCK_STEP_MS;
 use crate::kv::types::lock::{LockAction, LockCommand};
 use bytes::Bytes;
 
@@ -132,13 +133,94 @@ fn value_above_the_limit_evicts_nothing() {
 }
 
 #[test]
-fn unfinished_upload_keeps_a_cache_within_its_limit() {
+fn upload_evicts_nothing_until_it_is_finished() {
     let mut group = Group::new();
     group.set_policy(limit(1, 1000, true));
     group.fill("a", 9);
     group.transact(chunk(0)).unwrap();
-    assert!((900..=1000).contains(&group.report().bytes));
     assert_eq!(group.transact(chunk(1)).unwrap_err().code(), ErrorCode::DatabaseFull);
+    group.clean_up_after(1000);
+    assert_eq!(group.report().keys, 9);
+}
+
+#[test]
+fn expired_keys_make_room_for_a_write_whatever_a_neighbor_has_to_expire() {
+    let mut group = Group::with_config(Config { step_rows: 5, ..Config::default() });
+    group.set_policy(limit(1, 1000, false));
+    for number in 0..100 {
+        group.run(set_expiring(&format!("neighbor{number}"), 10));
+    }
+    for number in 0..9 {
+        group.attempt(&format!("SET a{number} # PX 20")).unwrap();
+    }
+    let write = pipeline([Transaction::atomic(commands("SET b ########"))]);
+    assert_eq!(group.submit(&write).into_reply().unwrap_err().code(), ErrorCode::DatabaseFull);
+
+    // No cleanup runs. The writer is told to repeat the write after each step of expiry.
+    group.clock += 20;
+    for _ in 0..2 {
+        assert!(matches!(group.submit(&write).stop, Some(Stop::Throttled)));
+    }
+    group.submit(&write).into_reply().unwrap();
+    assert_eq!(group.report().keys, 1);
+    assert_eq!(group.machine.publish().databases.get(0).keys, 100);
+}
+
+#[test]
+fn writers_wait_for_their_garbage_and_slow_downloads_give_way() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 16 * MIB as u64, false));
+    let file = Key::new(DATABASE, "file".into()).unwrap();
+    let write = pipeline([Transaction::single(Set::new(file.clone(), vec![7; 6 * MIB].into()))]);
+    let mut downloads = Vec::new();
+    for _ in 0..4 {
+        group.clean_up_after(1000);
+        group.submit(&write).into_reply().unwrap();
+        downloads.push(group.run(StringCommand::Fetch(file.clone())));
+    }
+    assert!(matches!(group.submit(&write).stop, Some(Stop::Throttled)));
+    group.run(set("in another database", "1"));
+    group.clean_up_after(1000);
+    assert_eq!(group.machine.publish().databases.get(DATABASE).garbage, 0);
+    group.submit(&write).into_reply().unwrap();
+}
+
+#[test]
+fn receipts_of_a_database_have_a_budget() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 8 * MIB as u64, false));
+    let file = Key::new(DATABASE, "file".into()).unwrap();
+    group.run(Set::new(file.clone(), vec![7; 7 * MIB].into()));
+    let receipt_bytes = |group: &Group| {
+        let parts =
+            group.rows().into_iter().filter(|(row, _)| keys::kind_of(row).unwrap().name == "receipt part");
+        parts.map(|(_, value)| value.len()).sum::<usize>()
+    };
+    for session in 0..8 {
+        let receipt = Some(receipts::ReceiptId { session: [session; 16], number: 1 });
+        let commands = [commands("INCR n").remove(0), StringCommand::Get(file.clone()).into()];
+        group
+            .submit(&Request { receipt, ..pipeline([Transaction::atomic(commands)]) })
+            .results
+            .remove(0)
+            .unwrap();
+    }
+    assert!((28 * MIB..32 * MIB).contains(&receipt_bytes(&group)));
+    for _ in 0..10 {
+        group.clean_up_after(MAX_CLOCK_STEP_MS);
+    }
+    assert_eq!(receipt_bytes(&group), 0);
+    assert!(!group.rows().contains_key(&keys::receipt_bytes(DATABASE)));
+}
+
+#[test]
+fn holes_and_content_types_count_towards_the_limit() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 200, false));
+    assert_eq!(group.attempt("SETRANGE sparse 100000000 x"), Err(ErrorCode::DatabaseFull));
+    let empty = Set::new(Key::new(DATABASE, "a".into()).unwrap(), Blob::default());
+    let typed = Transaction::single(Set { content_type: "x".repeat(255), ..empty });
+    assert_eq!(group.transact(typed).unwrap_err().code(), ErrorCode::DatabaseFull);
 }
 
 #[test]
@@ -216,6 +298,16 @@ fn dropped_database_refuses_data_and_is_emptied() {
     let report = group.report();
     assert_eq!((report.keys, report.bytes, report.evicted_keys), (0, 0, 0));
     assert!(group.value("in another database").is_some());
+}
+
+#[test]
+fn token_of_a_dropped_database_does_not_reach_the_next_owner_of_its_number() {
+    let mut group = Group::new();
+    group.set_policy(DatabasePolicy { revision: (1, 1), generation: 1, ..DatabasePolicy::default() });
+    for line in ["GET a", "SET a 1"] {
+        let request = Request::single(Caller::writer_of(DATABASE), Transaction::atomic(commands(line)));
+        assert_eq!(group.submit(&request).into_reply().unwrap_err().code(), ErrorCode::Forbidden);
+    }
 }
 
 #[test]

@@ -13,7 +13,8 @@ const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
 /// What to do about a transaction that has reached its time limit.
-pub const TIME_HINT: &str = "do less work at a time, or raise --max-transaction-time of the database or on every node";
+pub const TIME_HINT: &str =
+    "do less work at a time, or raise --max-transaction-time of the database or on every node";
 
 /// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
 const INTERNAL: Limits = Limits {
@@ -231,10 +232,7 @@ impl<'a> Budget<'a> {
     pub fn too_much_memory(&self) -> Failure {
         let limit = self.limits.reply_bytes >> 20;
         let detail = format!("the values read by a command or transaction are limited to {limit} MiB");
-        self.exceeded(
-            Error::new(ErrorCode::RequestTooLarge, detail),
-            &size_hint("read less at a time"),
-        )
+        self.exceeded(Error::new(ErrorCode::RequestTooLarge, detail), &size_hint("read less at a time"))
     }
 
     pub fn charge_message(&self, message: &Message) -> Result<(), Failure> {

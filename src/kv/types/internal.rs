@@ -34,7 +34,9 @@ impl InternalCommand {
     pub(crate) fn is_exclusive(&self) -> bool {
         match self {
             InternalCommand::Cleanup | InternalCommand::CleanDatabase(_) | InternalCommand::LogClock => false,
-            InternalCommand::Digest { .. } | InternalCommand::Migration(_) | InternalCommand::MarkWhole(_) => true,
+            InternalCommand::Digest { .. }
+            | InternalCommand::Migration(_)
+            | InternalCommand::MarkWhole(_) => true,
         }
     }
 

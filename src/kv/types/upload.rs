@@ -172,7 +172,8 @@ fn put_chunk(
 
 fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
     if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > MAX_UPLOADS && id.tenant() != Tenant::STREAMED {
-        let detail = format!("this token has {MAX_UPLOADS} unfinished uploads in the group, which is the limit");
+        let detail =
+            format!("this token has {MAX_UPLOADS} unfinished uploads in the group, which is the limit");
         let hint = "complete or delete some of them; an idle upload expires after an hour";
         return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
     }

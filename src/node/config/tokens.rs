@@ -84,8 +84,7 @@ impl Tokens {
     pub fn open(path: &Path) -> Result<TokenFile> {
         let parse = |text: &str| {
             let tokens = Tokens::parse(text)?;
-            let is_short =
-                |line| parse_line(line).is_ok_and(|entry| entry.token.len() < MIN_TOKEN_LEN);
+            let is_short = |line| parse_line(line).is_ok_and(|entry| entry.token.len() < MIN_TOKEN_LEN);
             if let Some((number, _)) = entries(text).find(|(_, line)| is_short(line)) {
                 let detail = format!("line {number}: a token must have at least {MIN_TOKEN_LEN} characters");
                 return Err(
@@ -177,7 +176,10 @@ fn parse_line(line: &str) -> Result<TokenEntry<'_>, &'static str> {
     }
     let (role, token) = match fields[..] {
         [word] if Role::parse(word).is_some() => return Err("expected a token after the role"),
-        [token] if token.len() >= MIN_BARE_TOKEN_LEN && token.bytes().all(|byte| byte.is_ascii_alphanumeric()) => {
+        [token]
+            if token.len() >= MIN_BARE_TOKEN_LEN
+                && token.bytes().all(|byte| byte.is_ascii_alphanumeric()) =>
+        {
             (Role::Admin, token)
         }
         [_] => return Err("a token without a role must consist of at least 32 letters and digits"),
@@ -200,9 +202,7 @@ fn parse_line(line: &str) -> Result<TokenEntry<'_>, &'static str> {
 }
 
 fn is_token(word: &str) -> bool {
-    word.bytes().all(|byte| byte.is_ascii_graphic())
-        && !word.starts_with('#')
-        && Role::parse(word).is_none()
+    word.bytes().all(|byte| byte.is_ascii_graphic()) && !word.starts_with('#') && Role::parse(word).is_none()
 }
 
 fn syntax_error(detail: impl Into<String>) -> Error {
@@ -223,8 +223,7 @@ pub(in crate::node) mod tests {
     #[test]
     fn first_token_of_the_highest_role_is_used() {
         let tokens =
-            Tokens::parse("# cats\nread r\n\n  admin first\r\nadmin second\nwrite w name=app")
-                .unwrap();
+            Tokens::parse("# cats\nread r\n\n  admin first\r\nadmin second\nwrite w name=app").unwrap();
         assert_eq!(tokens.own, "first");
         assert_eq!([b"r", b"w"].map(|token| &*tokens.find(token).unwrap().1), ["line-2", "app"]);
         assert_eq!(tokens.authenticate(b"r"), Some(Caller::with_role(Role::Read)));

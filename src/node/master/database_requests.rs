@@ -8,7 +8,6 @@ use crate::clock::Instant;
 use crate::cluster::topology::{DatabaseCommand, TopologyCommand, check_settings};
 use crate::cluster::{planning, provisioning};
 use crate::error::Result;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

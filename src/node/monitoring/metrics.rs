@@ -299,9 +299,11 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[DatabaseSt
     family("catstore_database_limit_bytes", "Size limit of a database.", |database| {
         database.settings.policy.max_size
     })?;
-    family("catstore_database_time_percent", "Share of its group's time that a database takes.", |database| {
-        Some(database.time_percent.into())
-    })?;
+    family(
+        "catstore_database_time_percent",
+        "Share of its group's time that a database takes.",
+        |database| Some(database.time_percent.into()),
+    )?;
     family(
         "catstore_database_evicts",
         "1 if a database evicts keys at its limit, otherwise 0.",

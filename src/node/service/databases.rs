@@ -5,7 +5,6 @@
 
 use super::admin::{json, relay};
 use crate::access::Caller;
-use crate::api::slots::DATABASE_COUNT;
 use crate::api::{
     DatabaseProgress, DatabaseStatus, NewDatabase, NewToken, TokenList, TokenStatus, check_name,
     find_database,

@@ -1,10 +1,10 @@
 //! The tokens of the databases, as a node has them from its topology, and when each was last used.
 
-use crate::access::{Caller, DatabaseId};
+use crate::access::{Caller, DatabaseId, Generation};
 use crate::clock::wall_clock_ms;
 use crate::cluster::topology::Topology;
 use parking_lot::{Mutex, RwLock};
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -13,8 +13,33 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 pub struct DatabaseTokens {
     /// Keyed by hash, so that the lookup time reveals nothing about a token.
     entries: RwLock<HashMap<blake3::Hash, Entry>>,
-    /// The version of the topology that the entries are from. It is locked while they are replaced.
-    version: Mutex<(u64, u64)>,
+    /// It is locked while the entries are replaced.
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The version of the topology that the entries are from.
+    version: (u64, u64),
+    /// The newest generation of each number that the topology or a group has reported.
+    generations: BTreeMap<u8, Generation>,
+}
+
+impl Known {
+    /// Returns whether `generation` is newer than what was known.
+    fn learn(&mut self, generation: Generation) -> bool {
+        let number = generation.database.number;
+        let is_news = self.generations.get(&number).is_none_or(|known| known.revision < generation.revision);
+        if is_news {
+            self.generations.insert(number, generation);
+        }
+        is_news
+    }
+
+    fn is_current(&self, caller: &Caller) -> bool {
+        let Some(own) = caller.database_id() else { return true };
+        self.generations.get(&own.number).is_none_or(|known| known.database.generation <= own.generation)
+    }
 }
 
 struct Entry {
@@ -47,11 +72,15 @@ impl Drop for TokenInUse {
 impl DatabaseTokens {
     /// Adopts the tokens of `topology`, if that is newer. Returns whether a token has been revoked.
     pub fn update(&self, topology: &Topology) -> bool {
-        let mut version = self.version.lock();
-        if topology.version() <= *version {
+        let mut known = self.known.lock();
+        if topology.version() <= known.version {
             return false;
         }
-        *version = topology.version();
+        known.version = topology.version();
+        for (number, settings) in &topology.databases {
+            let database = DatabaseId { number: *number, generation: settings.policy.generation };
+            known.learn(Generation { database, revision: settings.policy.revision });
+        }
 
         let old = self.entries.read();
         let mut new = HashMap::new();
@@ -62,19 +91,32 @@ impl DatabaseTokens {
             let label = settings.name.unwrap_or_else(|| number.to_string());
             let entry = Entry {
                 caller: Caller::of_database(
-                    DatabaseId { number, generation: settings.generation },
+                    DatabaseId { number, generation: settings.policy.generation },
                     token.read_only,
                 ),
                 full_name: format!("{label}/{}", token.name).into(),
                 key: (number, token.name.clone()),
                 usage: old.get(&hash).map(|entry| Arc::clone(&entry.usage)).unwrap_or_default(),
             };
-            new.insert(hash, entry);
+            if known.is_current(&entry.caller) {
+                new.insert(hash, entry);
+            }
         }
         let has_revoked = old.keys().any(|hash| !new.contains_key(hash));
         drop(old);
         std::mem::swap(&mut *self.entries.write(), &mut new);
         has_revoked
+    }
+
+    /// Revokes the tokens of the databases that a group knows to have been dropped, although no master has said so yet.
+    /// Returns whether there were any.
+    pub fn retire(&self, generations: &[Generation]) -> bool {
+        let mut known = self.known.lock();
+        let mut has_news = false;
+        for generation in generations {
+            has_news |= known.learn(*generation);
+        }
+        has_news && self.entries.write().extract_if(|_, entry| !known.is_current(&entry.caller)).count() > 0
     }
 
     /// Returns the permissions of `token`, or `None` if it is unknown.

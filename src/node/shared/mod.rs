@@ -9,6 +9,7 @@ mod routes;
 
 use super::config::{Mode, NodeOptions, address};
 use super::peers::Peers;
+use crate::access::Generation;
 use crate::api::ClusterView;
 use crate::cluster::topology::Topology;
 use crate::cluster::waiting::{Cause, Wait};
@@ -137,6 +138,13 @@ impl Shared {
     /// Adopts only the tokens of `topology`, if that is newer.
     pub fn adopt_tokens(&self, topology: &Topology) {
         if self.database_tokens.update(topology) {
+            self.notify(Event::TokenRevoked);
+        }
+    }
+
+    /// See [`DatabaseTokens::retire`].
+    pub fn retire_tokens(&self, generations: &[Generation]) {
+        if self.database_tokens.retire(generations) {
             self.notify(Event::TokenRevoked);
         }
     }

@@ -290,8 +290,9 @@ impl Hub {
     /// Implements [`Push::count_local_topics`].
     pub(super) fn count_topics(&self, viewer: &Caller) -> [usize; 3] {
         let topics = self.topics.read();
-        let visible =
-            topics.iter().filter(|(database, _)| viewer.has_all_databases() || **database == viewer.database_id());
+        let visible = topics
+            .iter()
+            .filter(|(database, _)| viewer.has_all_databases() || **database == viewer.database_id());
         Topic::ALL.map(|topic| visible.clone().map(|(_, topics)| topics[topic as usize].len()).sum())
     }
 
@@ -309,10 +310,7 @@ impl Hub {
     }
 
     /// Returns the selected names. This is too slow for a network thread.
-    pub(super) fn list(
-        &self,
-        TopicQuery { database, topic, filter, .. }: &TopicQuery,
-    ) -> Result<Vec<Blob>> {
+    pub(super) fn list(&self, TopicQuery { database, topic, filter, .. }: &TopicQuery) -> Result<Vec<Blob>> {
         let mut matcher = glob::limited_to(MAX_LISTING_STEPS);
         let mut names = Vec::new();
         let mut bytes = 0;

@@ -1,6 +1,6 @@
 //! Reads a group's records from whichever member has them.
 
-use crate::access::{Caller, Tenant};
+use crate::access::{Caller, Generation, Tenant};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::{self, MAX_VALUE_BYTES, Query, ReadOutcome, RecordPage, ResetReason};
@@ -51,6 +51,8 @@ struct ChangesResponse {
     /// The size of the log entries that were read, whether or not they hold records.
     log_bytes: usize,
     is_leader: bool,
+    /// The owners of the databases after these records.
+    generations: Vec<Generation>,
 }
 
 /// The result of fetching records from a group.
@@ -79,7 +81,11 @@ impl Push {
                 Some(peer) => self.read_changes_of(peer, request).await,
                 None => self.read_changes(request.clone()).await.ok(),
             };
-            let Some(ChangesResponse { outcome, log_bytes, is_leader }) = response else { continue };
+            let Some(ChangesResponse { outcome, log_bytes, is_leader, generations }) = response else {
+                continue;
+            };
+            // The records may be those of the next owner of a number, whose tokens this node has not heard of.
+            self.host.retire_tokens(&generations);
             if is_leader
                 && let Some(group) = view.group(request.group)
                 && let Some(peer) = &member
@@ -179,7 +185,11 @@ impl Push {
                 // Ignore read errors: another member may still have these entries.
                 let entries = entries.and_then(|entries| entries.finish().ok());
                 let log_bytes = entries.iter().flatten().map(|(_, payload)| payload.len()).sum();
-                Ok((changes::read(&snapshot, entries.as_deref(), &query)?, log_bytes))
+                Ok((
+                    changes::read(&snapshot, entries.as_deref(), &query)?,
+                    log_bytes,
+                    snapshot.published.control.generations(),
+                ))
             };
             if is_small {
                 return decode();
@@ -193,7 +203,7 @@ impl Push {
         };
         let outcome = clock::timeout(MEMBER_TIMEOUT, read).await;
         let late = |_| Error::new(ErrorCode::Overloaded, "timed out reading the log");
-        let (outcome, log_bytes) = outcome.map_err(late)??;
-        Ok(ChangesResponse { outcome, log_bytes, is_leader })
+        let (outcome, log_bytes, generations) = outcome.map_err(late)??;
+        Ok(ChangesResponse { outcome, log_bytes, is_leader, generations })
     }
 }

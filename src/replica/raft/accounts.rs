@@ -223,7 +223,8 @@ impl Accounts {
             if balance.charged_us > 0 || balance.overdrawn_us > 0 {
                 let usage = self.usage.entry(Account(number)).or_default();
                 usage.charged += std::mem::take(&mut balance.charged_us) as f64 / 1000.0 / REPORT_WINDOW_MS;
-                usage.overdrawn += std::mem::take(&mut balance.overdrawn_us) as f64 / 1000.0 / REPORT_WINDOW_MS;
+                usage.overdrawn +=
+                    std::mem::take(&mut balance.overdrawn_us) as f64 / 1000.0 / REPORT_WINDOW_MS;
             }
         }
 

@@ -160,14 +160,7 @@ struct Lane<R> {
 
 impl<R> Lane<R> {
     fn new(max_bytes: usize) -> Lane<R> {
-        Lane {
-            flows: BTreeMap::new(),
-            virtual_time: 0,
-            len: 0,
-            bytes: 0,
-            max_bytes,
-            skipped: 0,
-        }
+        Lane { flows: BTreeMap::new(), virtual_time: 0, len: 0, bytes: 0, max_bytes, skipped: 0 }
     }
 
     /// Whether a request fits. The first request of an empty lane may exceed its size limit.
@@ -330,7 +323,8 @@ impl<M: StateMachine> FairQueue<M> {
             return;
         }
         let request = Arc::new(request);
-        let queued = Queued { ticket: None, request, class, arrival: now, deadline: u64::MAX, abandoned_us: 0 };
+        let queued =
+            Queued { ticket: None, request, class, arrival: now, deadline: u64::MAX, abandoned_us: 0 };
         self.push_to(INTERNAL, queued, &mut Vec::new());
     }
 
@@ -392,7 +386,8 @@ impl<M: StateMachine> FairQueue<M> {
         let responses = Vec::with_capacity(self.len().min(self.limits.max_batch_requests));
         let mut callers = Callers { now: cutoff.now, is_cancelled: cutoff.is_cancelled, responses };
         // The requests that a long transaction has unblocked come before those that arrived while it ran.
-        let has_resumed = std::mem::take(&mut self.is_turn_of_batch) && self.resume_parked(batch, &mut callers);
+        let has_resumed =
+            std::mem::take(&mut self.is_turn_of_batch) && self.resume_parked(batch, &mut callers);
 
         // Take requests from one lane after another until the batch closes.
         let mut attempts = 0;
@@ -416,7 +411,8 @@ impl<M: StateMachine> FairQueue<M> {
                 let started_us = std::mem::replace(&mut finished_us, elapsed_us());
                 let duration_us = finished_us.saturating_sub(started_us);
                 let earlier_price_us = std::mem::replace(&mut total_price_us, batch.price_us());
-                let cost_us = duration_us.min(MAX_BATCH_CHARGE_US) + total_price_us.saturating_sub(earlier_price_us);
+                let cost_us =
+                    duration_us.min(MAX_BATCH_CHARGE_US) + total_price_us.saturating_sub(earlier_price_us);
                 self.lanes[lane].charge(FlowId::of(&queued.class), cost_us);
                 if let Some(account) = queued.class.account {
                     self.accounts.charge(account, cost_us);
@@ -442,7 +438,11 @@ impl<M: StateMachine> FairQueue<M> {
     }
 
     /// Parked requests do not wait for their accounts, because they have waited in the queue before.
-    fn resume_parked(&mut self, batch: &mut impl Evaluator<M>, callers: &mut Callers<'_, M::Response>) -> bool {
+    fn resume_parked(
+        &mut self,
+        batch: &mut impl Evaluator<M>,
+        callers: &mut Callers<'_, M::Response>,
+    ) -> bool {
         let has_resumed = batch.resume_parked(callers);
         for (account, cost_us) in batch.take_parked_costs() {
             self.accounts.charge(account, cost_us.min(MAX_BATCH_CHARGE_US));

@@ -279,7 +279,8 @@ impl<M: StateMachine> Shared<M> {
     }
 
     fn release_holds(&self, mut must_release: impl FnMut(&mut u64) -> bool) -> usize {
-        let ended: Vec<_> = self.held.lock().extract_if(.., |hold| must_release(&mut hold.peak_room)).collect();
+        let ended: Vec<_> =
+            self.held.lock().extract_if(.., |hold| must_release(&mut hold.peak_room)).collect();
         let mut released = 0;
         // They are dropped outside of the locks, because that may close a generation.
         for Hold { holder, .. } in ended {

@@ -134,7 +134,8 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
 /// `GET /session`
 pub async fn session(call: Call<'_>) -> HttpResponse {
     let caller = call.caller;
-    let counts = call.node.router.count(caller, None, &Scope::Cluster, Options::new(COUNT_TIMEOUT)).await.ok();
+    let counts =
+        call.node.router.count(caller, None, &Scope::Cluster, Options::new(COUNT_TIMEOUT)).await.ok();
     let describe = |db: u8| json!({ "db": db, "keys": counts.as_ref().map(|counts| counts.get(db).keys) });
     let databases: Value = caller.databases().iter().map(describe).collect();
     respond::json(&json!({ "role": caller.role.as_str(), "databases": databases }), false)

@@ -282,11 +282,9 @@ pub static ENDPOINTS: &[Endpoint] = &[
     on("POST", "/command", &["db"], Write, "command", Op::Command)
         .doc("Run one Redis command", &[200], (Json("Command"), Json("Object")))
         .requires(Role::Read),
-    on("GET", "/session", &[], Read, "report", Op::Session).doc(
-        "Get the role and the databases of the token, with their numbers of keys",
-        &[200],
-        OBJECT,
-    ).requires(Role::Monitor),
+    on("GET", "/session", &[], Read, "report", Op::Session)
+        .doc("Get the role and the databases of the token, with their numbers of keys", &[200], OBJECT)
+        .requires(Role::Monitor),
     on("GET", "/slowlog", &["limit"], Read, "report", Op::SlowLog).doc(
         "Get the slowest recent requests of all nodes",
         &[200],
@@ -297,21 +295,17 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
-    on("GET", "/events", &[], Read, "report", Op::Events).doc(
-        "Get the recent elections, joins and flushes of the cluster",
-        &[200],
-        OBJECT,
-    ).requires(Role::Monitor),
+    on("GET", "/events", &[], Read, "report", Op::Events)
+        .doc("Get the recent elections, joins and flushes of the cluster", &[200], OBJECT)
+        .requires(Role::Monitor),
     on("GET", "/clients", &[], Read, "report", Op::Clients).doc(
         "Get the Redis connections of all nodes",
         &[200],
         OBJECT,
     ),
-    on("GET", "/sizes", &["since"], Read, "report", Op::Sizes).doc(
-        "Get the sizes of the databases in the last hour",
-        &[200],
-        OBJECT,
-    ).requires(Role::Monitor),
+    on("GET", "/sizes", &["since"], Read, "report", Op::Sizes)
+        .doc("Get the sizes of the databases in the last hour", &[200], OBJECT)
+        .requires(Role::Monitor),
     on("GET", "/history", &["since"], Inspect, "report", Op::Admin(AdminOperation::History)).doc(
         "Get this node's request rates and latencies of the last hour",
         &[200],
@@ -322,11 +316,9 @@ pub static ENDPOINTS: &[Endpoint] = &[
         &[200],
         OBJECT,
     ),
-    on("GET", "/databases", &[], Read, "report", Op::Database(DatabaseOperation::List)).doc(
-        "List the databases that are in use, with their settings and sizes",
-        &[200],
-        OBJECT,
-    ).requires(Role::Monitor),
+    on("GET", "/databases", &[], Read, "report", Op::Database(DatabaseOperation::List))
+        .doc("List the databases that are in use, with their settings and sizes", &[200], OBJECT)
+        .requires(Role::Monitor),
     on("POST", "/databases", &[], Control, "other", Op::Database(DatabaseOperation::Create)).doc(
         "Create a database, and get a URL with a new token",
         &[200, 202],

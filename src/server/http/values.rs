@@ -265,7 +265,8 @@ pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
     let limit = page_limit(&mut call)?;
     let values = call.query.choice("values", ["false", "true"])?;
     let database = call.database;
-    let prefix = call.caller.stored_prefix(database.0, &call.query.bytes("prefix").unwrap_or_default())?.into();
+    let prefix =
+        call.caller.stored_prefix(database.0, &call.query.bytes("prefix").unwrap_or_default())?.into();
     let after = call.query.bytes("after").map(|after| database.stored(after).into());
     let query = ListQuery { prefix, after, limit, values };
     for bound in query.after.iter().chain([&query.prefix]).filter(|bound| !bound.is_empty()) {

@@ -1,14 +1,15 @@
 //! Produces the RDB file of `redis-cli --rdb` on a thread of its own, with the code of `catstore export`.
 
-use crate::access::{Caller, Tenant};
+use crate::access::Caller;
 use crate::api::slots::database_slots;
 use crate::api::{BackupView, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::libraries::LibraryOwner;
 use crate::kv::rdb::Dialect;
+use crate::kv::{KeyspaceCommand, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::{AdminRequest, AdminResponse, Node, spawn_thread};
-use crate::router::DEFAULT_TIMEOUT;
+use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::transfer::backup::{self, Snapshots};
 use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
 use bytes::Bytes;
@@ -68,7 +69,7 @@ fn write_file(
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Error::new(ErrorCode::Io, "cannot start the export").cause(error))?;
-    let leaders = Leaders { node, runtime, sender, tenant: caller.tenant(), memory: Cell::new(None) };
+    let leaders = Leaders { node, runtime, sender, caller, memory: Cell::new(None) };
     let databases = caller.databases();
     let slots =
         SlotSet::from_spans(databases.iter().flat_map(|database| database_slots(database).spans().to_vec()));
@@ -87,7 +88,7 @@ struct Leaders<'a> {
     node: &'a Arc<Node>,
     runtime: Runtime,
     sender: &'a mpsc::Sender<Piece>,
-    tenant: Tenant,
+    caller: &'a Caller,
     /// Covers the batch that was read last.
     memory: Cell<Option<Reservation>>,
 }
@@ -112,7 +113,13 @@ impl Snapshots for Leaders<'_> {
         self.check_wanted()?;
         let request = AdminRequest::BeginBackup { group, is_for_client: true };
         let AdminResponse::Json(view) = self.send(None, request)? else { return Err(unexpected_reply()) };
-        serde_json::from_str(&view).map_err(|error| unexpected_reply().cause(error))
+        let view = serde_json::from_str(&view).map_err(|error| unexpected_reply().cause(error))?;
+
+        // The group refuses a request with the client's own authority if its number has a new owner by now.
+        let probe = Transaction::single(KeyspaceCommand::Head);
+        let check = self.node.router.execute_on(self.caller, group, probe, Options::new(DEFAULT_TIMEOUT));
+        self.runtime.block_on(check).inspect_err(|_| self.release(&view))?;
+        Ok(view)
     }
 
     fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes> {
@@ -122,7 +129,7 @@ impl Snapshots for Leaders<'_> {
         let AdminResponse::Bytes(batch) = self.send(Some(&snapshot.node), request)? else {
             return Err(unexpected_reply());
         };
-        let mut memory = pools::REPLIES.empty(self.tenant);
+        let mut memory = pools::REPLIES.empty(self.caller.tenant());
         memory.grow_or_overdraw(COPIES_OF_BATCH * batch.len())?;
         self.memory.set(Some(memory));
         Ok(batch.0)

@@ -11,7 +11,7 @@ use crate::access::{Caller, Role};
 use crate::activity::{Audience, Commands, Execution, Summary, shorten};
 use crate::api::slots::stored_key;
 use crate::api::{Cause, Sender};
-use crate::kv::{Command, CommandError, CommandErrorKind, Cost, KeyCommand, MAX_KEY_LEN};
+use crate::kv::{Command, CommandError, CommandErrorKind, Cost, MAX_KEY_LEN};
 use crate::telemetry::latency::micros;
 use bytes::Bytes;
 use std::fmt::Write as _;
@@ -244,7 +244,10 @@ impl Received<'_> {
     fn audience(&self, sender: &Caller) -> Audience {
         match self.parse() {
             Some(command) => Audience::new(sender, command.keys().into_iter().map(|key| &key[..])),
-            None => Audience::new(sender, first_key(self.call.spec, self.call.database, self.arguments).as_deref()),
+            None => Audience::new(
+                sender,
+                first_key(self.call.spec, self.call.database, self.arguments).as_deref(),
+            ),
         }
     }
 

@@ -374,7 +374,7 @@ impl Later<'_> {
     fn check_database(&self, view: &ClusterView) -> Result<()> {
         let number = self.selection.database;
         let settings = view.databases.get(&number).cloned().unwrap_or_default();
-        if settings.generation == self.generation && !settings.policy.dropping {
+        if settings.policy.generation == self.generation && !settings.policy.dropping {
             return Ok(());
         }
         let time = format_time(self.start);

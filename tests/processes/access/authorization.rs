@@ -64,7 +64,9 @@ fn every_http_endpoint_enforces_its_role() {
             // These endpoints do not require a token; see `health_checks.rs`.
             ("livez" | "readyz", _) => continue,
             ("metrics" | "master" | "worker" | "history", _) => (0, true),
-            ("" | "cluster" | "health" | "openapi.json" | "session" | "sizes" | "events" | "ui", _) => (0, false),
+            ("" | "cluster" | "health" | "openapi.json" | "session" | "sizes" | "events" | "ui", _) => {
+                (0, false)
+            }
             ("databases", "GET") if template == "/databases" => (0, false),
             // These apply the token's limits to each command or entry; see `database_tokens.rs`.
             ("command" | "slowlog" | "top" | "clients", _) => (1, false),
@@ -101,7 +103,10 @@ fn every_http_endpoint_enforces_its_role() {
                 let is_allowed = rank >= required_rank
                     && (is_unrestricted || !needs_all_databases && (!has_key || database == 0));
                 let status = request_as(node, token, &method, &path, &body).status;
-                assert!(status != 401 && (status != 403) == is_allowed, "{token:?}: {method} {path}: {status}");
+                assert!(
+                    status != 401 && (status != 403) == is_allowed,
+                    "{token:?}: {method} {path}: {status}"
+                );
             }
         }
     }
@@ -175,7 +180,8 @@ fn every_redis_command_enforces_its_role() {
         READ_COMMANDS.split(',').map(|line| (1, line)).chain(WRITE_COMMANDS.split(',').map(|line| (2, line)))
     {
         names.retain(|name| *name != Value::Bulk(line.split(' ').next().expect("a name").into()));
-        let command = line.replace('K', "k").replace("LUA", LUA).replace("SHA", &String::from_utf8_lossy(&sha));
+        let command =
+            line.replace('K', "k").replace("LUA", LUA).replace("SHA", &String::from_utf8_lossy(&sha));
         let required_rank = if ["hello 2", "info", "ping"].contains(&line) { 0 } else { required_rank };
         let is_outside = ["select 1", "copy app/a K db 2", "move K 1"].contains(&line);
         assert!(fails_with(&mut log_in(node, WRONG), &command, "NOAUTH"), "{command}");

@@ -35,9 +35,15 @@ fn other_databases_are_out_of_reach() {
             request("GET", path, None).assert_status(403);
             request("DELETE", path, None).assert_status(403);
         }
-        for path in
-            ["/watch?db=0", "/watch?db=2", "/watch?db=0&prefix=%FF%DB", "/clear/0", "/metrics", "/master", "/worker"]
-        {
+        for path in [
+            "/watch?db=0",
+            "/watch?db=2",
+            "/watch?db=0&prefix=%FF%DB",
+            "/clear/0",
+            "/metrics",
+            "/master",
+            "/worker",
+        ] {
             request("GET", path, None).assert_status(403);
         }
         request("POST", "/batch?db=2", Some(r#"{"ops":[{"op":"delete","key":"hidden"}]}"#))

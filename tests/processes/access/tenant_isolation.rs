@@ -91,8 +91,7 @@ fn request_ids_and_upload_quotas_remain_isolated_across_a_migration() {
     // Write enough keys that some of them are migrated.
     let write_all = |node| -> Vec<u64> {
         let write = |number: usize| {
-            let numbered =
-                put_once(WRITER, node, &format!("b/{number}"), &format!("{}:1", session(number)));
+            let numbered = put_once(WRITER, node, &format!("b/{number}"), &format!("{}:1", session(number)));
             let plain = put_once(WRITER, node, &format!("b/{{{number}}}"), "plain");
             [numbered.assert_status(201).version(), plain.assert_status(201).version()]
         };

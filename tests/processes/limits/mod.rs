@@ -5,6 +5,7 @@ mod cgroup_memory_limit;
 mod client_isolation;
 mod connection_limits;
 mod database_sizes;
+mod disk_space;
 mod extreme_requests;
 mod huge_collections;
 mod memory_bounds;

@@ -3,7 +3,7 @@
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value, start_redis_server};
-use catstore_harness::tenants::{TENANT_READER, TENANT_WRITER, READER, TenantCluster, WRITER};
+use catstore_harness::tenants::{READER, TENANT_READER, TENANT_WRITER, TenantCluster, WRITER};
 use catstore_harness::{Cluster, Node, TestEnv, binary, wait_until};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;

@@ -4,7 +4,7 @@
 use super::functions::{library, load};
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{
-    BYSTANDER, TENANT_READER, DATABASE_WRITER, READER, TenantCluster, Token, WRITER,
+    BYSTANDER, DATABASE_WRITER, READER, TENANT_READER, TenantCluster, Token, WRITER,
 };
 use catstore_harness::{Cluster, Node, TestEnv, free_port, slot_counts, wait_until};
 use rustix::process::{Pid, Signal, kill_process};

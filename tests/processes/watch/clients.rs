@@ -156,8 +156,7 @@ fn library_watch_ends_with_an_error_when_its_token_is_revoked() {
     let cluster = TenantCluster::start(1);
     let gateway = cluster.gateway();
     let env = &cluster.env;
-    let client =
-        Client::builder(&gateway.address()).token(Some(READER.secret.into())).connect().unwrap();
+    let client = Client::builder(&gateway.address()).token(Some(READER.secret.into())).connect().unwrap();
     // Progress events keep the iterator from blocking forever if the test fails.
     let watch = client.watch_with("t/", WatchOptions { progress: true, ..WatchOptions::default() }).unwrap();
     let mut events = watch

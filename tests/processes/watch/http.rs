@@ -3,7 +3,7 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::tenants::{ADMIN, TENANT_READER, READER, TenantCluster, Token};
+use catstore_harness::tenants::{ADMIN, READER, TENANT_READER, TenantCluster, Token};
 use catstore_harness::watcher::EventStream;
 use catstore_harness::{Cluster, Node, TestEnv, counter, wait_until};
 use serde_json::{Value, json};

@@ -25,8 +25,8 @@ use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::replica::{
-    Account, BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket, begin_payload,
-    parse_payload,
+    Account, BatchContext, Callers, DiskAdmission, Effort, Evaluator, GroupTime, Proposal, Ticket,
+    begin_payload, parse_payload,
 };
 use crate::store::keys;
 use std::borrow::Cow;
@@ -236,7 +236,10 @@ impl<'a> Batch<'a> {
         let applied = self.environment.applied;
         // An expiry cursor that is out of date only costs time.
         let is_harmless = |instruction: &Instruction| {
-            matches!(instruction, Instruction::Notify(_) | Instruction::Origin(_) | Instruction::AdvanceExpiryCursor(_))
+            matches!(
+                instruction,
+                Instruction::Notify(_) | Instruction::Origin(_) | Instruction::AdvanceExpiryCursor(_)
+            )
         };
         !self.sealed
             && self.overlay.instructions.iter().all(is_harmless)
@@ -390,8 +393,10 @@ impl<'a> Batch<'a> {
 
     /// Returns the time limit that the operator has set for the database of `request`. A restore must not fail because of it.
     fn time_limit_us(&self, request: &Request) -> u64 {
-        let is_load = request.transactions.iter().all(|transaction| sizes::is_exempt(&request.caller, transaction));
-        let limit_ms = request.payer().and_then(|database| self.state.control.policy(database).max_transaction_ms);
+        let is_load =
+            request.transactions.iter().all(|transaction| sizes::is_exempt(&request.caller, transaction));
+        let limit_ms =
+            request.payer().and_then(|database| self.state.control.policy(database).max_transaction_ms);
         match limit_ms {
             Some(limit_ms) if !is_load => limit_ms.saturating_mul(1000),
             _ => u64::MAX,
@@ -404,7 +409,8 @@ impl<'a> Batch<'a> {
             InternalCommand::CleanDatabase(database) => Some(*database),
             _ => return,
         };
-        let has_more = matches!(result, Ok(Outcome::Executed(replies)) if replies[..] == [Reply::from_bool(true)]);
+        let has_more =
+            matches!(result, Ok(Outcome::Executed(replies)) if replies[..] == [Reply::from_bool(true)]);
         self.hints.record_cleanup(database, self.environment.now, has_more);
     }
 

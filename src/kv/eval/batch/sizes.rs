@@ -53,7 +53,11 @@ impl Batch<'_> {
                     may_fit = self.expire_for(database, missing_bytes);
                     if !may_fit {
                         let Environment { applied, now, wall_offset, .. } = self.environment;
-                        applied.config.rejected_at.lock().insert(database, now.saturating_add_signed(wall_offset));
+                        applied
+                            .config
+                            .rejected_at
+                            .lock()
+                            .insert(database, now.saturating_add_signed(wall_offset));
                     }
                 }
             }
@@ -69,7 +73,8 @@ impl Batch<'_> {
         }
         let step = self.take_step(|txn| {
             let bytes_before = txn.count_of(database).bytes;
-            let has_more = txn.expire_keys(database, &mut { txn.config().step_rows }, txn.environment.turn_us)?;
+            let has_more =
+                txn.expire_keys(database, &mut { txn.config().step_rows }, txn.environment.turn_us)?;
             Ok((has_more, bytes_before - txn.count_of(database).bytes))
         });
         let Some((has_more, freed_bytes)) = step else { return false };
@@ -85,7 +90,8 @@ impl Batch<'_> {
         let budget = Budget::internal(self.elapsed_us);
         let capacity = entry::MAX_BYTES.saturating_sub(self.overlay.committed_bytes());
         let deletions = Some(&mut self.hints.deletions);
-        let mut txn = Txn::new(&self.environment, &caller, &budget, &self.state, &mut self.overlay, deletions);
+        let mut txn =
+            Txn::new(&self.environment, &caller, &budget, &self.state, &mut self.overlay, deletions);
         txn.max_written_bytes = capacity as u64;
         let result = execute::catch_panic(|| {
             let value = step(&mut txn)?;

@@ -182,6 +182,9 @@ impl Group {
 
     pub fn clean_up(&mut self) {
         self.execute(Transaction::single(InternalCommand::Cleanup)).unwrap();
+        for (database, _) in self.published().databases.iter() {
+            self.execute(Transaction::single(InternalCommand::CleanDatabase(database))).unwrap();
+        }
     }
 
     /// Replaces all rows with an earlier state.
@@ -229,7 +232,7 @@ impl Group {
         let rows = self.rows.0.lock();
         let rows_like = |example: &[u8]| rows.keys().filter(|row| row[0] == example[0]).count() as u64;
         assert_eq!(rows_like(&keys::outbox(0)), 0);
-        assert_eq!(rows_like(&keys::expiry(0, b"")), expiring);
+        assert_eq!(rows.keys().filter(|row| keys::decode_expiry(row).is_some()).count() as u64, expiring);
         assert_eq!(rows_like(&keys::session(&[0; 16])), counters.sessions);
         assert_eq!(rows_like(&keys::session_age(0, &[0; 16])), counters.sessions);
         assert_eq!(rows_like(keys::UPLOADS.0) + rows_like(keys::GARBAGE_ROWS.0), counters.unreferenced);

@@ -1,8 +1,10 @@
 //! The virtual machines, one per tenant, and the scripts that are loaded into them.
 
 pub(super) mod functions;
+mod idle;
 
 use self::functions::Libraries;
+use self::idle::IdleMachines;
 use super::calls::Calls;
 use super::compiler::{self, CompileError};
 use super::library::{self, Context};
@@ -24,16 +26,12 @@ const BYTECODE_FRACTION: u64 = 16;
 /// A virtual machine discards its loaded scripts when they exceed this number or this much source text.
 const MAX_LOADED_SCRIPTS: usize = 1024;
 const MAX_LOADED_BYTES: usize = 2 << 20;
-/// The memory that idle virtual machines may keep, individually and together.
-const MAX_IDLE_BYTES: usize = 16 << 20;
-const MAX_TOTAL_IDLE_BYTES: usize = 32 << 20;
 /// Longer error messages are truncated.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
 thread_local! {
-    /// The idle virtual machines of this thread, least recently used first. A virtual machine is removed from the
-    /// list while it runs, so a panic discards it.
-    static IDLE: RefCell<Vec<Engine>> = const { RefCell::new(Vec::new()) };
+    /// A virtual machine is taken out while it runs, so a panic discards it.
+    static IDLE: RefCell<IdleMachines<Engine>> = RefCell::new(IdleMachines::new());
 }
 
 /// Runs `command` in the virtual machine that belongs to the caller's tenant.
@@ -54,21 +52,13 @@ fn with_engine<T>(
     action: impl FnOnce(&mut Engine, &mut Txn<'_>) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     let tenant = txn.caller().tenant();
-    let idle = IDLE.with_borrow_mut(|idle| {
-        idle.iter().rposition(|engine| engine.context.tenant == tenant).map(|index| idle.remove(index))
-    });
+    let idle = IDLE.with_borrow_mut(|idle| idle.take(tenant));
     let mut engine = idle.map_or_else(|| Engine::new(tenant), Ok).map_err(|error| internal(&error))?;
     engine.start(txn).map_err(|error| internal(&error))?;
     let result = action(&mut engine, txn);
     txn.budget.limit_remaining_us(engine.context.meter.remaining_us());
-    if engine.size() <= MAX_IDLE_BYTES {
-        IDLE.with_borrow_mut(|idle| {
-            idle.push(engine);
-            while idle.iter().map(Engine::size).sum::<usize>() > MAX_TOTAL_IDLE_BYTES {
-                idle.remove(0);
-            }
-        });
-    }
+    let bytes = engine.size();
+    IDLE.with_borrow_mut(|idle| idle.put(tenant, engine, bytes));
     result
 }
 

@@ -142,7 +142,9 @@ pub(super) fn load(lua: &Lua, bytecode: &[u8], name: &str) -> mlua::Result<Funct
 
 fn root_cause(error: &mlua::Error) -> &mlua::Error {
     match error {
-        mlua::Error::CallbackError { cause, .. } => root_cause(cause),
+        mlua::Error::CallbackError { cause, .. }
+        | mlua::Error::BadArgument { cause, .. }
+        | mlua::Error::WithContext { cause, .. } => root_cause(cause),
         error => error,
     }
 }

@@ -39,7 +39,10 @@ pub enum StoredResults {
     Inline(Blob),
     /// In `count` rows. Clearing the group deletes them. If they count against the budget of a database, `charge` has that
     /// database and their size.
-    Parts { count: u32, charge: Option<(u8, u32)> },
+    Parts {
+        count: u32,
+        charge: Option<(u8, u32)>,
+    },
     /// There was no room for them.
     Omitted,
 }

@@ -139,8 +139,7 @@ fn collect_garbage(txn: &mut Txn<'_>, database: u8) -> Result<bool, Failure> {
         while !is_done && allowance > 0 {
             is_done = garbage.delete_some(txn, (slot, id), &mut allowance)?;
             allowance = allowance.saturating_sub(ROWS_PER_LOOKUP);
-            if allowance == 0 && slices < MAX_SLICES && txn.budget.spent_us() < txn.environment.turn_us / 2
-            {
+            if allowance == 0 && slices < MAX_SLICES && txn.budget.spent_us() < txn.environment.turn_us / 2 {
                 allowance = slice;
                 slices += 1;
             }

@@ -69,7 +69,12 @@ impl ExpiryCursors {
 impl Txn<'_> {
     /// Removes expired keys and fields of `database`, until that has used up `allowance` or the step has run for `time_us`.
     /// Returns whether more may remain.
-    pub fn expire_keys(&mut self, database: u8, allowance: &mut usize, time_us: u64) -> Result<bool, Failure> {
+    pub fn expire_keys(
+        &mut self,
+        database: u8,
+        allowance: &mut usize,
+        time_us: u64,
+    ) -> Result<bool, Failure> {
         if !self.count_of(database).has_expiry_times() {
             return Ok(false);
         }

@@ -3,8 +3,8 @@
 
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Failure, KeyCount};
 use crate::kv::model::entry::encoding_error;
+use crate::kv::model::{Failure, KeyCount};
 use crate::kv::tree::TreeId;
 use crate::kv::txn::Txn;
 use crate::store::keys::{self, Space};

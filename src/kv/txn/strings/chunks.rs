@@ -86,9 +86,15 @@ impl ChunkPins {
 
     /// Returns whether chunks may be deleted, and if so, keeps them from being pinned later. If `ignores_pins` is set,
     /// their readers fail.
-    pub fn try_collect(&self, slot_and_upload: (u16, u64), unreferenced_since: u64, ignores_pins: bool) -> bool {
+    pub fn try_collect(
+        &self,
+        slot_and_upload: (u16, u64),
+        unreferenced_since: u64,
+        ignores_pins: bool,
+    ) -> bool {
         let mut table = self.0.lock();
-        let is_pinned = !ignores_pins && table.pins.get(&slot_and_upload).is_some_and(|pin| pin.strong_count() > 0);
+        let is_pinned =
+            !ignores_pins && table.pins.get(&slot_and_upload).is_some_and(|pin| pin.strong_count() > 0);
         if !is_pinned {
             table.collected = table.collected.max(unreferenced_since);
         }

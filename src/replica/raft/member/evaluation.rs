@@ -152,7 +152,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // Requests do not time out while the group is merely busy or throttled, or while they wait for their share.
         self.queue.accounts.advance(now, self.machine.max_evaluation_us());
         let is_peer_throttled = now < self.peer_throttled_until;
-        if self.is_busy() || self.core.is_leader() && (is_peer_throttled || self.is_throttled() || self.awaits_share()) {
+        if self.is_busy()
+            || self.core.is_leader() && (is_peer_throttled || self.is_throttled() || self.awaits_share())
+        {
             self.min_deadline = self.min_deadline.max(now + BUSY_GRACE_MS);
         }
         self.continue_long(now)?;
@@ -200,7 +202,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let space = self.space;
         let max_effect_bytes = self.max_effect_bytes();
         let is_contended = self.queue.accounts.is_contended();
-        let context = BatchContext { term, time, space, max_effect_bytes, is_contended, elapsed_us, cancelled: None };
+        let context =
+            BatchContext { term, time, space, max_effect_bytes, is_contended, elapsed_us, cancelled: None };
         let mut view = snapshot.view.clone();
         for InFlight { position, payload, .. } in &self.in_flight {
             let Some(payload) = payload else { unreachable!("entry {} is a barrier", position.index) };

@@ -105,7 +105,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let (task, result) = Task::new(move |elapsed_us| {
             let elapsed_us = &|| if cancelled.load(Relaxed) { u64::MAX } else { elapsed_us() };
             let cancelled = Some(&cancelled);
-            let context = BatchContext { term, time, space, max_effect_bytes, is_contended: false, elapsed_us, cancelled };
+            let context = BatchContext {
+                term,
+                time,
+                space,
+                max_effect_bytes,
+                is_contended: false,
+                elapsed_us,
+                cancelled,
+            };
             let mut callers = Callers { now, is_cancelled: &|_| false, responses: Vec::new() };
             let mut batch = fork.begin_batch(&*snapshot.view, context);
             queued.evaluate(&mut batch, Effort::Long, &mut callers);
@@ -132,7 +140,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // Collect the result of the evaluation. A deposed leader cancels it, but must still wait for it to end.
         if let Stage::Evaluating { result, ticket, cancellation } = &mut long.stage {
             let is_cancelled = cancellation.0.fetch_or(is_deposed, Relaxed) || is_deposed;
-            let Some(Evaluated { fork, proposal, price_us, responses }) = result.poll()? else { return Ok(()) };
+            let Some(Evaluated { fork, proposal, price_us, responses }) = result.poll()? else {
+                return Ok(());
+            };
             self.machine.join(fork);
             self.queue.charge_long(&long.class, long.started, now, price_us);
             if is_cancelled {

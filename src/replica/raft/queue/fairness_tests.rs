@@ -164,8 +164,12 @@ impl Leader {
 /// An application that always has a request waiting, of any cost from a pipeline to a long transaction.
 fn busy_application() -> impl Strategy<Value = Application> {
     let evaluation_us = prop_oneof![1000..LIGHT_US, LIGHT_US..HEAVY_US, HEAVY_US..1_000_000];
-    (1..6u64, evaluation_us, 0..10_000u64)
-        .prop_map(|(clients, evaluation_us, price_us)| Application { clients, evaluation_us, price_us, pause_us: 0 })
+    (1..6u64, evaluation_us, 0..10_000u64).prop_map(|(clients, evaluation_us, price_us)| Application {
+        clients,
+        evaluation_us,
+        price_us,
+        pause_us: 0,
+    })
 }
 
 /// One client that wants 100 small writes a second.

@@ -68,8 +68,7 @@ fn flows_take_turns_across_batches() {
 fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
     let cutoff = Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false };
     let elapsed = std::cell::Cell::new(0);
-    let responses =
-        queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
+    let responses = queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
     responses.map(|responses| responses[0].0)
 }
 

@@ -299,7 +299,11 @@ where
     fn receive_jobs(&mut self, deadline: Instant) -> Result<Option<Sender<(L, G)>>> {
         // Check for throttling before calling `poll_submissions`. In the opposite order, throttling could end
         // between the two calls, and the thread would sleep without being woken by new submissions.
-        let max_wait = if self.member.is_throttled() || self.member.awaits_share() { THROTTLE_POLL } else { Duration::MAX };
+        let max_wait = if self.member.is_throttled() || self.member.awaits_share() {
+            THROTTLE_POLL
+        } else {
+            Duration::MAX
+        };
         let timeout = if self.poll_submissions() || self.member.has_work() {
             Duration::ZERO
         } else {

@@ -2,12 +2,12 @@
 
 use super::topology::Standing;
 use super::{Behavior, CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
+use crate::access::Role;
 use crate::api::DATABASE_TOKEN_PREFIX;
 use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
 use crate::kv::types::info::REDIS_VERSION;
-use crate::access::Role;
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::node::Login;
@@ -30,14 +30,16 @@ pub(super) const COMMANDS: &[Spec] = &[
     CLIENT.with(&[Behavior::IgnoresPause, Behavior::KeepsCachingOverride]),
     session("echo", 2, "fast", |_, args| Ok(Reply::Bytes(args.blob(1)))).with(&[Behavior::JoinsPipeline]),
     session("hello", -1, ANONYMOUS, hello).with_secrets_after(public_hello_arguments),
-    Spec { role: Role::Monitor, ..row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args)))).with(
-        &[
-            Behavior::JoinsPipeline,
-            Behavior::AllowedWhileSubscribed,
-            Behavior::PongsWhileSubscribed,
-            Behavior::AwaitsInvalidations,
-        ],
-    ) },
+    Spec {
+        role: Role::Monitor,
+        ..row("ping", -1, "fast", NO_KEYS, Handler::Offloaded(|session, args| Box::pin(ping(session, args))))
+            .with(&[
+                Behavior::JoinsPipeline,
+                Behavior::AllowedWhileSubscribed,
+                Behavior::PongsWhileSubscribed,
+                Behavior::AwaitsInvalidations,
+            ])
+    },
     session("quit", -1, ANONYMOUS, quit).with(&[Behavior::AllowedWhileSubscribed]),
     session("reset", 1, ANONYMOUS, reset)
         .with(&[Behavior::AllowedWhileSubscribed, Behavior::ResetsConnection]),

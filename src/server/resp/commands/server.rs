@@ -326,10 +326,10 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
                 }
                 fields.push(format!("evicted_keys:{}", total.evicted));
             }
-                let [channels, patterns, sharded] = node.push.count_local_topics(caller);
-                fields.push(format!(
-                    "pubsub_channels:{channels} pubsub_patterns:{patterns} pubsubshard_channels:{sharded}"
-                ));
+            let [channels, patterns, sharded] = node.push.count_local_topics(caller);
+            fields.push(format!(
+                "pubsub_channels:{channels} pubsub_patterns:{patterns} pubsubshard_channels:{sharded}"
+            ));
             fields.join(" ")
         }
         "Replication" => replication_info(session),

@@ -5,7 +5,6 @@ use crate::encoding::codec::Blob;
 use crate::kv::types::args::{Args, SYNTAX, excerpt};
 use crate::kv::{CommandError, Reply};
 use crate::server::resp::clients;
-use crate::server::resp::errors::from_error;
 use crate::server::resp::session::{Session, Tracking, TrackingMode};
 use std::sync::Arc;
 
@@ -83,7 +82,7 @@ pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult
         _ => TrackingMode::Default,
     };
     let existing = current.map_or(&[][..], |current| &current.prefixes);
-    let mut all = add_prefixes(session, existing, &prefixes)?;
+    let mut all = add_prefixes(existing, &prefixes)?;
     if broadcast && prefixes.is_empty() && !all.contains(&Blob::default()) {
         all.push(Blob::default());
     }
@@ -91,7 +90,7 @@ pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult
     Ok(Reply::Ok)
 }
 
-fn add_prefixes(session: &Session, existing: &[Blob], new: &[&[u8]]) -> Result<Vec<Blob>, CommandError> {
+fn add_prefixes(existing: &[Blob], new: &[&[u8]]) -> Result<Vec<Blob>, CommandError> {
     if existing.len() + new.len() > MAX_PREFIXES || new.iter().any(|prefix| prefix.len() > MAX_PREFIX_BYTES) {
         return Err(format!(
             "ERR a client can track {MAX_PREFIXES} prefixes of up to {MAX_PREFIX_BYTES} bytes"

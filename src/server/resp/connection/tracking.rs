@@ -147,8 +147,9 @@ impl Client {
     ///
     /// Fails if the connection must be closed because its permissions have changed.
     pub(super) async fn deliver_invalidations(&mut self) -> io::Result<()> {
+        let session = &self.session;
         let is_current =
-            |tracked| self.session.caller.as_ref().is_some_and(|caller| caller.covers(tracked));
+            |tracked| session.node.authenticate(&session.token).is_some_and(|caller| caller.covers(tracked));
         if self.tracking.as_ref().is_some_and(|active| !is_current(active.tracker.caller())) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"));
         }

@@ -3,6 +3,8 @@
 
 mod random;
 
+use catstore_harness::fleet::{Fleet, Links};
+use catstore_harness::net::LinkState;
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::watcher::EventStream;
 use catstore_harness::{Cluster, CmdOutput, Node, Reply, SplitCluster, wait_until};
@@ -167,6 +169,36 @@ fn revoking_closes_every_kind_of_connection() {
         Redis::connect(node.port).unwrap().pipeline(&[&format!("AUTH default {}", revoked.0), "FLUSHALL"]);
     replies[0].assert_error("WRONGPASS");
     replies[1].assert_error("NOAUTH");
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn node_that_reaches_no_master_keeps_an_old_token_from_the_next_owner() {
+    let mut fleet = Fleet::split(1, 1, Links::Proxied);
+    fleet.run(&["rebalance", "--auto", "off"]).assert_exit(0);
+    fleet.add_group();
+    let (master, stale) = (&fleet.masters[0], &fleet.members[1]);
+    let old = Token::of(fleet.run(&["database", "create", "old", "--group", "0", "--json"]));
+    let mut redis = old.listen(stale, "SET secret old");
+    let mut watch = old.watch(stale, "values=true").unwrap();
+
+    let net = fleet.net.as_ref().unwrap();
+    net.set(master.port, stale.port, LinkState::Stalled);
+    net.set(stale.port, master.port, LinkState::Stalled);
+    fleet.run(&["database", "drop", "old", "--yes"]);
+    let created = fleet.run(&["database", "create", "next", "--group", "0", "--json"]).json();
+    assert_eq!(created["number"], 16);
+    Token(created["token"].as_str().unwrap().to_owned()).listen(&fleet.members[0], "SET secret private");
+
+    for command in ["GET secret", "DEL secret"] {
+        assert!(matches!(redis.query(command), Err(_) | Ok(Value::Error(_))), "{command}");
+    }
+    assert!(matches!(old.get(stale, "/kv/secret").status, 401 | 403));
+    wait_until("the watch ends", || {
+        let event = watch.read();
+        assert!(!format!("{event:?}").contains("private"), "{event:?}");
+        event.err()
+    });
 }
 
 #[test]

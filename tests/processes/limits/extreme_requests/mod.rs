@@ -10,7 +10,7 @@ mod redis;
 use catstore_harness::cgroup::Cgroup;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{
-    BYSTANDER, TENANT_READER, TENANT_WRITER, READER, TenantCluster, Token, WRITER,
+    BYSTANDER, READER, TENANT_READER, TENANT_WRITER, TenantCluster, Token, WRITER,
 };
 use catstore_harness::{NodeSpec, Rng, Session, listed_keys, peak_rss_bytes, sleep_ms};
 use std::collections::VecDeque;
