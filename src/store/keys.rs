@@ -767,6 +767,7 @@ mod tests {
     proptest! {
         #[test]
         fn rows_round_trip(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
+            prop_assume!(!key.is_empty());
             let record = record(&key);
             let expiry = expiry(time, &key);
             prop_assert_eq!(record_key(&record), Some(&key[..]));

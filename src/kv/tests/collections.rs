@@ -451,7 +451,8 @@ fn field_ttls_in_a_large_hash_log_less_than_a_page() {
         }
         assert!(logged < 50 * page_bytes, "{line} logged {logged} bytes");
     }
-    group.clean_up_after(1_000_500);
+    group.clock += 1_000_500;
+    group.run(InternalCommand::CleanDatabase(0));
     assert!((1..page_bytes).contains(&group.entry_bytes), "the expiry logged {} bytes", group.entry_bytes);
     assert_eq!(group.run(command("HLEN hash")), Reply::Integer(1999));
     assert_eq!(garbage(&group), 0);

@@ -644,22 +644,6 @@ fn listing_pages_through_database_zero() {
     assert_eq!(group.machine.publish().counters.keys, 4);
 }
 
-#[test]
-fn overloaded_error_stops_the_rest_of_the_request() {
-    let mut group = Group::new();
-    let elapsed = std::cell::Cell::new(0);
-    let snapshot = group.snapshot();
-    let config = Config { long: Limits::BOUNDED, ..Config::default() };
-    group.machine = Keyspace::load(&*snapshot.state, &config).unwrap();
-    let elapsed_us = &|| elapsed.replace(elapsed.get() + 20_000_000);
-    let context = BatchContext { elapsed_us, ..BatchContext::at(1, GroupTime { clock: 1, wall_offset: 0 }) };
-    let request =
-        pipeline([Transaction::atomic(vec![increment("a"); 100]), Transaction::single(set("a", "v"))]);
-    let response =
-        group.machine.begin_batch(&*snapshot.view, context).evaluate(&request, Effort::Long).unwrap();
-    assert!(matches!(&response.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded));
-}
-
 fn any_command() -> impl Strategy<Value = Command> {
     (0..9, "[abc]", "[abc]").prop_map(|(kind, name, other)| match kind {
         0 => set(&name, "1"),

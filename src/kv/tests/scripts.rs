@@ -150,6 +150,17 @@ fn a_script_writes_nothing_wherever_it_runs_out_of_memory() {
 }
 
 #[test]
+fn overloaded_error_stops_the_rest_of_the_request() {
+    let handler: ScriptHandler =
+        |_, _, _| Err(crate::error::Error::new(ErrorCode::Overloaded, "busy").into());
+    let scripts = ScriptConfig { handler: Some(handler), ..ScriptConfig::default() };
+    let mut group = Group::with_config(Config { scripts, ..Config::default() });
+    let response =
+        group.submit(&pipeline([script("redis.call('get', 'k')"), Transaction::single(set("a", "v"))]));
+    assert!(matches!(&response.results[..], [Err(error)] if error.code() == ErrorCode::Overloaded));
+}
+
+#[test]
 fn checkpoints_preserve_control_flow_and_line_numbers() {
     let long_block = "x = x + 1 ".repeat(3000);
     check(&[

@@ -24,7 +24,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 17,
+  "format": 18,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "log_secret": 9,
