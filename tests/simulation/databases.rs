@@ -97,7 +97,15 @@ fn check_growth(
     before: &Published,
     after: &Published,
 ) -> Result<(), String> {
-    let [old, new] = [before, after].map(|state| state.databases.get(number).bytes as u64);
+    let counts = [before, after].map(|state| state.databases.get(number));
+    // The unfinished uploads of a cache have a limit of their own, because they evict nothing.
+    let [old, new] = counts.map(|count| if policy.evict { count.key_bytes() } else { count.bytes } as u64);
+    let [old_uploading, uploading] = counts.map(|count| count.uploading as u64);
+    if policy.max_size.is_some_and(|limit| uploading > old_uploading.max(limit)) {
+        return Err(format!(
+            "the uploads of database {number} have grown to {uploading} bytes under {policy:?}"
+        ));
+    }
     let excess = before.control.databases.get(&number).map_or(0, |state| state.excess);
     let allowed = match policy.max_size {
         None if policy.dropping => 0,

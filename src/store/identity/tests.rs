@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 0dff1b70
+crc32 8c51c077
 "#;
 
 #[test]

@@ -103,10 +103,10 @@ fn tools_show_only_what_the_token_may_read_and_no_password() {
         other.call(&["HELLO", "2", "AUTH", "default", WRITER.secret, "SETNAME", "hidden"]);
         wait_until("both keys are sampled", || {
             for command in FILL_OTHERS {
-                own.query("SET own 1").unwrap();
                 other.query(command).unwrap();
                 other.query("CLIENT SETNAME other").unwrap();
             }
+            own.query("SET own 1").unwrap();
             let top = ADMIN.get(node, "/top").json()["keys"].to_string();
             (top.contains("hidden") && top.contains("own")).then_some(())
         });
