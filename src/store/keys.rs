@@ -22,7 +22,7 @@
 //! | garbage | `05`, slot u16, ID u64, part u64 | marks an upload's chunks, or rows of a collection, for deletion |
 //! | receipt part | `06`, session ID, number u32 | a record that holds part of the results of a forwarded request |
 //! | session | `07`, 16-byte ID | the session's last request |
-//! | expiry | `08`, database u8, milliseconds u64, user key | empty; the rows of a database end with an [`expiry_guard`] |
+//! | expiry | `08`, database u8, milliseconds u64, user key | empty |
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
 //! | fence | `0c` | empty; keeps scans of the preceding kinds from running into deleted elements |
@@ -534,12 +534,6 @@ pub fn expiries_from(database: u8, milliseconds: u64) -> Vec<u8> {
     with_prefix(EXPIRY, &[&[database], &milliseconds.to_be_bytes()])
 }
 
-/// Returns the row that follows the expiry rows of `database`. It keeps a scan from running into the deleted rows of the next
-/// database. A key that expires this late is never due.
-pub fn expiry_guard(database: u8) -> Vec<u8> {
-    expiries_from(database, u64::MAX)
-}
-
 /// Returns the database of a row or a position in the expiry index.
 #[inline]
 pub fn expiry_database(row: &[u8]) -> Option<u8> {
@@ -551,7 +545,7 @@ pub fn expiry_database(row: &[u8]) -> Option<u8> {
 pub fn decode_expiry(row: &[u8]) -> Option<(u64, &[u8])> {
     let [EXPIRY, _database, rest @ ..] = row else { return None };
     let (time, key) = rest.split_first_chunk::<8>()?;
-    (!key.is_empty()).then_some((u64::from_be_bytes(*time), key))
+    Some((u64::from_be_bytes(*time), key))
 }
 
 /// Returns the row that stores the last request of `session`.
@@ -658,7 +652,6 @@ mod tests {
         let session_id = *b"0123456789abcdef";
         assert_eq!(session(&session_id), b"\x070123456789abcdef");
         assert_eq!(expiry(258, b"k"), [0x08, 0, 0, 0, 0, 0, 0, 0, 1, 2, 0x6b]);
-        assert_eq!(expiry_guard(3), [0x08, 3, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]);
         assert_eq!(session_age(258, &session_id), b"\x0a\0\0\0\0\0\0\x01\x020123456789abcdef");
         assert_eq!(session_ages_until(u64::MAX), (vec![0x0a], vec![0x0b]));
         assert_eq!(outbox(258), [0x0b, 0, 0, 0, 0, 0, 0, 1, 2]);
@@ -767,7 +760,6 @@ mod tests {
     proptest! {
         #[test]
         fn rows_round_trip(time: u64, slot: u16, key: Vec<u8>, session: [u8; 16]) {
-            prop_assume!(!key.is_empty());
             let record = record(&key);
             let expiry = expiry(time, &key);
             prop_assert_eq!(record_key(&record), Some(&key[..]));

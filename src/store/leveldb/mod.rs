@@ -406,6 +406,7 @@ impl LevelDbState {
         let mut step_started = Instant::now();
         let iterator = self.database.iter(read_options(next, snapshot));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
+        cursor.set_upper_bound(to);
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
         // ends the scan early. So check its status before trusting each row, and at the end.
@@ -414,16 +415,12 @@ impl LevelDbState {
                 return Err(message);
             }
             if step_started.elapsed() > SLOW_STEP_THRESHOLD {
-                self.compact_tombstones(
-                    next.clone(),
-                    cursor.row().map_or(keys::END, |(row, _)| row).to_vec(),
-                );
+                self.compact_tombstones(next.clone(), cursor.row().map_or(to, |(row, _)| row).to_vec());
             }
-            let Some((row, value)) = cursor.row().filter(|(row, _)| *row < to) else { return Ok(()) };
+            let Some((row, value)) = cursor.row() else { return Ok(()) };
             next.clear();
             next.extend_from_slice(row);
             next.push(0);
-            // Stepping beyond the last possible row could mean skipping many tombstones.
             if visit(row, value).is_break() || is_successor(row, to) {
                 return Ok(());
             }
@@ -797,7 +794,22 @@ struct RawIterator<'a, T> {
     _owner: &'a T,
 }
 
+unsafe extern "C" {
+    /// Added by `patches/leveldb`.
+    fn leveldb_iter_set_upper_bound(
+        iterator: *mut sys::leveldb_iterator_t,
+        key: *const c_char,
+        length: usize,
+    );
+}
+
 impl<T> RawIterator<'_, T> {
+    /// Makes the iterator end before `row`.
+    fn set_upper_bound(&mut self, row: &[u8]) {
+        // SAFETY: `_owner` keeps the iterator alive, and LevelDB copies the `row.len()` bytes.
+        unsafe { leveldb_iter_set_upper_bound(self.iterator, row.as_ptr().cast::<c_char>(), row.len()) }
+    }
+
     fn seek(&mut self, row: &[u8]) {
         // SAFETY: `_owner` keeps the iterator alive, and LevelDB reads `row.len()` bytes during the call only.
         unsafe { sys::leveldb_iter_seek(self.iterator, row.as_ptr().cast::<c_char>(), row.len()) }

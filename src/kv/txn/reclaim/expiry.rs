@@ -78,10 +78,7 @@ impl Txn<'_> {
         if !self.count_of(database).has_expiry_times() {
             return Ok(false);
         }
-        let guard = keys::expiry_guard(database);
-        if self.get(&guard)?.is_none() {
-            self.put(&guard, &[])?;
-        }
+        let last = keys::expiries_from(database, u64::MAX);
 
         // Go through the rows in pages, up to the first one that is not due.
         let end = keys::expiries_from(database, self.now().saturating_add(1));
@@ -89,13 +86,13 @@ impl Txn<'_> {
         let mut has_more = true;
         'pages: while has_more {
             let mut rows = Vec::new();
-            self.scan(&cursor, &guard, |row, _| {
+            self.scan(&cursor, &last, |row, _| {
                 rows.push(row.to_vec());
                 let is_last = rows.len() == PAGE_ROWS || *row >= end[..];
                 Ok(if is_last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
             })?;
             if rows.len() < PAGE_ROWS {
-                rows.push(guard.clone());
+                rows.push(last.clone());
             }
             for row in rows {
                 cursor = row;

@@ -1,5 +1,8 @@
 //! When compactions run, and that they change no row. Without `patches/leveldb`, these tests fail.
 
+use crate::store::leveldb::LevelDbState;
+use crate::store::state::{State as _, WriteBatch};
+use crate::store::tests::leveldb_context;
 use leveldb::compaction::Compaction;
 use leveldb::database::Database;
 use leveldb::iterator::Iterable;
@@ -7,6 +10,7 @@ use leveldb::kv::KV;
 use leveldb::options::{Options, ReadOptions, WriteOptions};
 use leveldb::snapshots::Snapshots;
 use proptest::prelude::*;
+use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -135,4 +139,23 @@ proptest! {
             prop_assert_eq!(database.keys_iter(ReadOptions::new()).count(), model.values().flatten().count());
         }
     }
+}
+
+#[test]
+fn scan_does_not_pass_over_tombstones_beyond_its_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = LevelDbState::open(&dir.path().join("index"), true, &leveldb_context()).unwrap();
+    let mut batch = WriteBatch::default();
+    batch.changes.extend((0..200_000u32).map(|number| ([b"b", &number.to_be_bytes()[..]].concat(), None)));
+    // The bindings move a new iterator to the first row.
+    batch.put(b"a".to_vec(), Vec::new());
+    state.write(&batch).unwrap();
+    let cpu_time_of_scan = |to: &[u8]| {
+        let before = clock_gettime(ClockId::ThreadCPUTime);
+        state.scan(b"a", to, &mut |_, _| std::ops::ControlFlow::Continue(())).unwrap();
+        Duration::try_from(clock_gettime(ClockId::ThreadCPUTime) - before).unwrap()
+    };
+    let across = cpu_time_of_scan(b"c");
+    let before = (0..5).map(|_| cpu_time_of_scan(b"b")).min().unwrap();
+    assert!(10 * before < across, "{before:?} and {across:?}");
 }
