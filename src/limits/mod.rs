@@ -13,7 +13,7 @@ pub mod pools;
 mod turn;
 
 pub use offload::{MAX_INLINE_ARGUMENTS, offload};
-pub use pool::{Capacity, Pool, Reservation, is_within_share};
+pub use pool::{Capacity, Pool, Reservation, full_share, is_within_share};
 pub use pools::UNCHARGED_BYTES;
 pub use turn::Turn;
 

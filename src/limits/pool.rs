@@ -21,6 +21,11 @@ pub fn is_within_share(tenant: Tenant, own: usize, more: usize, free: usize) -> 
     free.checked_sub(more).is_some_and(|left| is_exempt || own + more <= SHARE_RATIO * left)
 }
 
+/// Returns how much a tenant may hold of a resource of this size if no other tenant uses it.
+pub fn full_share(size: usize) -> usize {
+    size / (SHARE_RATIO + 1) * SHARE_RATIO
+}
+
 /// The capacity of a [`Pool`].
 #[derive(Debug, Clone, Copy)]
 pub enum Capacity {
@@ -142,11 +147,25 @@ impl Pool {
 
     fn fits(&self, held: &BTreeMap<Tenant, usize>, tenant: Tenant, more: usize) -> bool {
         let own = held.get(&tenant).copied().unwrap_or(0);
-        let Some(free) = self.limit().checked_sub(self.held()) else { return false };
+        let Some(free) = self.limit().checked_sub(self.held() - self.overdraft_of_others(held, tenant))
+        else {
+            return false;
+        };
         // The last unit is for a database that has none, so one with two tenants cannot take all of a small pool.
         let has_sibling =
             || tenant.sibling().is_some_and(|sibling| held.get(&sibling).is_some_and(|held| *held > 0));
         is_within_share(tenant, own, more, free) && !(more == free && has_sibling())
+    }
+
+    /// Returns how much other tenants hold beyond a full share. One item that is larger than the pool must not keep everyone
+    /// else from using it.
+    fn overdraft_of_others(&self, held: &BTreeMap<Tenant, usize>, tenant: Tenant) -> usize {
+        let share = full_share(self.limit());
+        if self.held() <= share || !matches!(self.capacity, Capacity::Bytes(_)) {
+            return 0;
+        }
+        let others = held.iter().filter(|(other, _)| ![tenant, Tenant::ADMIN].contains(other));
+        others.map(|(_, held)| held.saturating_sub(share)).max().unwrap_or(0)
     }
 
     fn add(&self, held: &mut BTreeMap<Tenant, usize>, tenant: Tenant, amount: usize) {
@@ -278,6 +297,16 @@ mod tests {
         let _held = POOL.reserve(writers, 1).unwrap();
         assert!(POOL.reserve(writers.sibling().unwrap(), 1).is_err());
         assert!(POOL.reserve(crate::access::Caller::writer_of(2).tenant(), 1).is_ok());
+    }
+
+    #[test]
+    fn one_item_that_overdraws_the_pool_leaves_room_for_other_tenants() {
+        static POOL: Pool = Pool::new("things", Capacity::Bytes(1 << 20));
+        let mut large = POOL.empty(Tenant(1));
+        large.grow_or_overdraw(2 * POOL.limit()).unwrap();
+        assert!(POOL.reserve(Tenant(1), 2).is_err());
+        assert!(POOL.reserve(Tenant(2), POOL.limit() / 8).is_ok());
+        assert!(POOL.reserve(Tenant(2), POOL.limit() / 4).is_err());
     }
 
     #[test]

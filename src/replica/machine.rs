@@ -280,6 +280,11 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Notes in a response that attempts with less [`Effort`] had taken `time_us` before they were abandoned.
     fn add_abandoned_time(_response: &mut Self::Response, _time_us: u64) {}
 
+    /// Returns the response that tells a caller to submit its request again later, however long that takes.
+    fn throttled() -> Option<Self::Response> {
+        None
+    }
+
     /// Takes the response to a committed request whose caller has stopped waiting. It must not block.
     fn abandon(_response: Self::Response) {}
 

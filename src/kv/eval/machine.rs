@@ -4,7 +4,7 @@ use super::batch::Batch;
 use super::execute;
 use super::pending::PendingEntries;
 use super::request::{Request, Transaction};
-use super::response::Response;
+use super::response::{Response, Stop};
 use super::rows::{decode_slots, encode_slots, linked_record};
 use super::waiters::Waiters;
 use crate::api::slots::SlotTable;
@@ -151,6 +151,10 @@ impl StateMachine for Keyspace {
 
     fn add_abandoned_time(response: &mut Response, time_us: u64) {
         response.cost.add_time(time_us);
+    }
+
+    fn throttled() -> Option<Response> {
+        Some(Response { stop: Some(Stop::Throttled), ..Response::default() })
     }
 
     /// The caller may still learn of its success from a receipt, so the messages must be sent.

@@ -4,6 +4,9 @@
 //! passing time repays the debts in equal shares, as in generalized processor sharing (Parekh and Gallager, 1993). An account
 //! whose debt exceeds [`ALLOWANCE_US`] is *overdrawn*, and its requests wait.
 //!
+//! The debt from long transactions holds back only further long transactions, and gets at least half of each repayment. It can
+//! take a minute to repay, and the application must be able to renew its locks meanwhile.
+//!
 //! A fair queue alone is not enough. Most clients wait for each reply before they write again, so they would get one request
 //! for every batch or long transaction of a busy neighbor. The leader therefore stays idle for one share of the time while an
 //! account that needs little has written recently. If all accounts are overdrawn, debt is forgiven until one is not. An
@@ -20,7 +23,7 @@ const RECENT_MS: u64 = 250;
 const STARVED_MS: u64 = 5;
 /// Reports average over about this many milliseconds.
 const REPORT_WINDOW_MS: f64 = 5000.0;
-/// An account holds others up if it has been overdrawn beside them for this fraction of the time.
+/// The account that takes the most time holds others up if it has been overdrawn beside them for this fraction of the time.
 const HOLDING_UP_FRACTION: f64 = 0.2;
 
 /// How much of its leader's time an account has recently used.
@@ -29,13 +32,15 @@ pub struct TimeShare {
     pub account: Account,
     /// From 1 to 100.
     pub percent: u8,
-    /// Whether it wants more than its share while others are writing.
+    /// Whether it takes the most time, and wants more than its share while others are writing.
     pub holds_up_others: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Balance {
-    debt_us: u64,
+    /// The debt from batches, and that from long transactions.
+    short_debt_us: u64,
+    long_debt_us: u64,
     /// The number of its queued requests.
     waiting: usize,
     /// When one of them last left the queue, or when the first arrived.
@@ -49,8 +54,19 @@ struct Balance {
 }
 
 impl Balance {
+    fn debt_us(&self) -> u64 {
+        self.short_debt_us + self.long_debt_us
+    }
+
     fn is_overdrawn(&self) -> bool {
-        self.debt_us > ALLOWANCE_US
+        self.debt_us() > ALLOWANCE_US
+    }
+
+    fn repay(&mut self, amount_us: u64) {
+        let for_long_us = self.long_debt_us.min(amount_us / 2);
+        let for_short_us = self.short_debt_us.min(amount_us - for_long_us);
+        self.short_debt_us -= for_short_us;
+        self.long_debt_us = self.long_debt_us.saturating_sub(amount_us - for_short_us);
     }
 
     fn wants_whole_share(&self, now: u64) -> bool {
@@ -109,14 +125,16 @@ impl Accounts {
         self.balance_mut(account)
     }
 
-    /// Whether the requests of `account` have to wait.
-    pub fn is_overdrawn(&self, account: Account) -> bool {
-        self.balance(account).is_overdrawn()
+    /// Whether the long transactions of `account` have to wait, or else its other requests.
+    pub fn must_wait(&self, account: Account, is_long: bool) -> bool {
+        let balance = self.balance(account);
+        if is_long { balance.is_overdrawn() } else { balance.short_debt_us > ALLOWANCE_US }
     }
 
-    /// Whether any request waits for its account.
+    /// Whether any request may be waiting for its account.
     pub fn is_holding_back(&self) -> bool {
-        self.live.iter().any(|account| self.is_overdrawn(*account) && self.balance(*account).waiting > 0)
+        let mut balances = self.live.iter().map(|account| self.balance(*account));
+        balances.any(|balance| balance.is_overdrawn() && balance.waiting > 0)
     }
 
     /// Whether several accounts share the time.
@@ -144,15 +162,24 @@ impl Accounts {
         }
     }
 
+    /// Charges `account` for a request in a batch.
     #[inline]
     pub fn charge(&mut self, account: Account, cost_us: u64) {
         let max_debt_us = self.max_debt_us;
         let balance = self.open(account);
-        balance.debt_us = (balance.debt_us + cost_us).min(max_debt_us);
+        balance.short_debt_us = (balance.short_debt_us + cost_us).min(max_debt_us);
         balance.charged_us += cost_us;
         if balance.is_overdrawn() {
             self.forgive();
         }
+    }
+
+    fn charge_long(&mut self, account: Account, cost_us: u64) {
+        let max_debt_us = self.max_debt_us;
+        let balance = self.open(account);
+        balance.long_debt_us = (balance.long_debt_us + cost_us).min(max_debt_us);
+        balance.charged_us += cost_us;
+        self.forgive();
     }
 
     /// Makes `account` pay for all time until [`Accounts::end_long`].
@@ -160,9 +187,10 @@ impl Accounts {
         self.running = Some(account);
     }
 
-    /// Ends the long transaction that began at `started`.
-    pub fn end_long(&mut self, started: u64) {
+    /// Ends the long transaction that began at `started`, and charges `price_us` for its effects.
+    pub fn end_long(&mut self, started: u64, price_us: u64) {
         let Some(payer) = self.running.take() else { return };
+        self.charge_long(payer, price_us);
         // Otherwise a neighbor that pauses between its writes would have to wait for the next long transaction each time.
         let until = self.now + self.now.saturating_sub(started);
         for account in self.live.iter().filter(|account| **account != payer) {
@@ -181,7 +209,7 @@ impl Accounts {
         }
         self.now = now;
         if let Some(account) = self.running {
-            self.charge(account, elapsed_us);
+            self.charge_long(account, elapsed_us);
         }
 
         // The accounts that need little have one share among them, but each may use that much.
@@ -194,8 +222,8 @@ impl Accounts {
             if is_contended && balance.is_overdrawn() {
                 balance.overdrawn_us += elapsed_us;
             }
-            balance.debt_us = balance.debt_us.saturating_sub(repayment_us);
-            balance.is_live = balance.debt_us > 0 || balance.waiting > 0 || now < balance.active_until;
+            balance.repay(repayment_us);
+            balance.is_live = balance.debt_us() > 0 || balance.waiting > 0 || now < balance.active_until;
             balance.is_live
         });
         self.forgive();
@@ -203,10 +231,10 @@ impl Accounts {
 
     /// Lowers all debts equally if all accounts are overdrawn, because nobody would gain from an idle leader.
     fn forgive(&mut self) {
-        let least_us = self.live.iter().map(|account| self.balance(*account).debt_us).min().unwrap_or(0);
+        let least_us = self.live.iter().map(|account| self.balance(*account).debt_us()).min().unwrap_or(0);
         let excess_us = least_us.saturating_sub(ALLOWANCE_US);
         for account in &self.live {
-            self.balances[usize::from(account.0)].debt_us -= excess_us;
+            self.balances[usize::from(account.0)].repay(excess_us);
         }
     }
 
@@ -230,11 +258,12 @@ impl Accounts {
 
         // Applying has a fixed price, so the charges can add up to more than the time that has passed.
         let total = self.usage.values().map(|usage| usage.charged).sum::<f64>().max(1.0);
+        let most = self.usage.values().map(|usage| usage.charged).fold(0.0, f64::max);
         let mut shares = Vec::new();
         for (account, usage) in &self.usage {
             let percent = (100.0 * usage.charged / total).round() as u8;
             if percent > 0 {
-                let holds_up_others = usage.overdrawn >= HOLDING_UP_FRACTION;
+                let holds_up_others = usage.charged >= most && usage.overdrawn >= HOLDING_UP_FRACTION;
                 shares.push(TimeShare { account: *account, percent, holds_up_others });
             }
         }

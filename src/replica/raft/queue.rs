@@ -14,7 +14,7 @@
 use super::accounts::Accounts;
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::limits::is_within_share;
+use crate::limits::{full_share, is_within_share};
 use crate::replica::machine::{Account, Callers, Effort, Evaluator, RequestClass, StateMachine, Ticket};
 use crate::system::scale_to_memory;
 use std::cmp::Reverse;
@@ -154,13 +154,22 @@ struct Lane<R> {
     len: usize,
     bytes: usize,
     max_bytes: usize,
+    is_long: bool,
     /// The number of consecutive batches that took nothing from this lane although it was not empty.
     skipped: u32,
 }
 
 impl<R> Lane<R> {
     fn new(max_bytes: usize) -> Lane<R> {
-        Lane { flows: BTreeMap::new(), virtual_time: 0, len: 0, bytes: 0, max_bytes, skipped: 0 }
+        Lane {
+            flows: BTreeMap::new(),
+            virtual_time: 0,
+            len: 0,
+            bytes: 0,
+            max_bytes,
+            is_long: false,
+            skipped: 0,
+        }
     }
 
     /// Whether a request fits. The first request of an empty lane may exceed its size limit.
@@ -169,10 +178,20 @@ impl<R> Lane<R> {
         let flows = self.flows.range(first..).take_while(|(id, _)| id.tenant == class.tenant);
         let (len, bytes) =
             flows.fold((0, 0), |(len, bytes), (_, flow)| (len + flow.requests.len(), bytes + flow.bytes));
-        let free_bytes = self.max_bytes.saturating_sub(self.bytes);
+        // Such a request counts only as a full share, so that it does not keep other tenants out.
+        let free_bytes = self.max_bytes.saturating_sub(self.bytes - self.overdraft());
         self.len == 0
             || is_within_share(class.tenant, len, 1, max_requests.saturating_sub(self.len))
                 && is_within_share(class.tenant, bytes, class.bytes, free_bytes)
+    }
+
+    fn overdraft(&self) -> usize {
+        let share = full_share(self.max_bytes);
+        if self.bytes <= share {
+            return 0;
+        }
+        let others = self.flows.iter().filter(|(id, _)| id.tenant != Tenant::ADMIN);
+        others.map(|(_, flow)| flow.bytes.saturating_sub(share)).max().unwrap_or(0)
     }
 
     fn push(&mut self, queued: Queued<R>, accounts: &mut Accounts) {
@@ -191,7 +210,8 @@ impl<R> Lane<R> {
     /// The flows that may be served now.
     fn ready_flows(&self, accounts: &Accounts) -> impl Iterator<Item = (&FlowId, &Flow<R>)> {
         self.flows.iter().filter(|(id, flow)| {
-            !flow.requests.is_empty() && id.account.is_none_or(|account| !accounts.is_overdrawn(account))
+            !flow.requests.is_empty()
+                && id.account.is_none_or(|account| !accounts.must_wait(account, self.is_long))
         })
     }
 
@@ -259,6 +279,7 @@ impl<M: StateMachine> FairQueue<M> {
     pub fn new(limits: QueueLimits) -> FairQueue<M> {
         let mut lanes = [limits.max_heavy_bytes; 4].map(Lane::new);
         lanes[LIGHT].max_bytes = limits.max_light_bytes;
+        lanes[LONG].is_long = true;
         FairQueue { lanes, limits, accounts: Accounts::default(), is_turn_of_batch: false }
     }
 
@@ -309,10 +330,7 @@ impl<M: StateMachine> FairQueue<M> {
     pub fn charge_long(&mut self, class: &RequestClass, started: u64, now: u64, price_us: u64) {
         self.lanes[LONG].charge(FlowId::of(class), 1000 * now.saturating_sub(started) + price_us);
         self.lanes[LONG].forget_idle_flows();
-        self.accounts.end_long(started);
-        if let Some(account) = class.account {
-            self.accounts.charge(account, price_us);
-        }
+        self.accounts.end_long(started, price_us);
     }
 
     /// Queues a step of background work, unless its account already has one in the queue.
@@ -348,6 +366,11 @@ impl<M: StateMachine> FairQueue<M> {
         let lane = &mut self.lanes[lane];
         if lane.has_capacity(&queued.class, self.limits.max_requests) {
             lane.push(queued, &mut self.accounts);
+        } else if self.accounts.is_contended()
+            && let Some(response) = M::throttled()
+        {
+            // The lane is full because its requests wait for their shares, which must cause no error.
+            rejected.extend(queued.ticket.map(|ticket| (ticket, Ok(response))));
         } else {
             reject(rejected, queued.ticket, overloaded("writes are waiting for a quorum"));
         }

@@ -213,3 +213,18 @@ fn neighbor_that_writes_rarely_does_not_wait_for_a_long_transaction_each_time() 
     let shares = leader.queue.accounts.report(DURATION_US / 1000);
     assert!(shares[0].account == Account(0) && shares[0].holds_up_others, "{shares:?}");
 }
+
+#[test]
+fn application_can_renew_its_locks_while_it_pays_for_a_long_transaction() {
+    let mut accounts = Accounts::default();
+    let neighbors = [1, 2, 3, 4, 5].map(Account);
+    neighbors.iter().for_each(|neighbor| accounts.enqueue(*neighbor, 0));
+    accounts.begin_long(Account(0));
+    accounts.advance(9000, MAX_TRANSACTION_US);
+    accounts.end_long(0, 0);
+    for now in (9010..12_000).step_by(10) {
+        accounts.advance(now, MAX_TRANSACTION_US);
+        assert!(accounts.must_wait(Account(0), true) && !accounts.must_wait(Account(0), false));
+        accounts.charge(Account(0), 500);
+    }
+}
