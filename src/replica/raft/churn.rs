@@ -93,8 +93,10 @@ pub struct Monitor {
     deleted_since_forced: Option<u64>,
     /// The size of the index's live rows when it was last examined.
     index_bytes: u64,
-    /// The tolerance of a compaction that was requested or could not finish.
+    /// The tolerance of a compaction that could not finish.
     pending: Option<Tolerance>,
+    /// See [`Monitor::note_mass_deletion`].
+    has_mass_deletion: bool,
 }
 
 impl Monitor {
@@ -159,7 +161,9 @@ impl Monitor {
             Pressure::NearlyFull => reaches(self.changed, threshold),
             Pressure::Low => false,
         };
-        let wanted = if is_full && reaches(self.deleted_since_forced, MIN_CHURN_BYTES) {
+        let is_worth_rewriting =
+            self.has_mass_deletion && reaches(self.deleted_since_forced, self.index_bytes / 8);
+        let wanted = if is_worth_rewriting || is_full && reaches(self.deleted_since_forced, MIN_CHURN_BYTES) {
             Some(Tolerance::Zero)
         } else if is_tight {
             Some(Tolerance::Low)
@@ -179,8 +183,15 @@ impl Monitor {
         }
         if tolerance == Tolerance::Zero {
             self.deleted_since_forced = Some(0);
+            self.has_mass_deletion = false;
         }
         Some(tolerance)
+    }
+
+    /// Asks for a compaction of the whole index. That waits until an eighth of the index has been deleted, so that a client
+    /// cannot make the replica rewrite the rows of its neighbors again and again.
+    pub fn note_mass_deletion(&mut self) {
+        self.has_mass_deletion = true;
     }
 
     /// Makes the next [`Monitor::take_compaction`] return `tolerance` or a lower one.

@@ -157,7 +157,7 @@ where
 
     /// Schedules a compaction of the whole index.
     pub(super) fn request_compaction(&mut self) {
-        self.reclaimer.monitor.request_compaction(Tolerance::Zero);
+        self.reclaimer.monitor.note_mass_deletion();
     }
 
     /// Fetches a Raft snapshot in the background, and cancels any previous transfer.
