@@ -347,7 +347,7 @@ fn hide_key_names(status: &mut MasterStatus) {
     }
 }
 
-fn hide_examples(examples: &mut Vec<String>) {
+pub(super) fn hide_examples(examples: &mut Vec<String>) {
     examples.truncate(1);
     examples.fill("commands on several keys".to_owned());
 }

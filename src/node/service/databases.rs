@@ -3,8 +3,8 @@
 //! A request changes only the topology. It then waits for the nodes to confirm that, and for the owners of the database to
 //! report the new policy. Whatever is outstanding at its deadline is part of the reply.
 
-use super::admin::{json, relay};
-use crate::access::Caller;
+use super::admin::{hide_examples, json, relay};
+use crate::access::{Caller, Role};
 use crate::api::{
     DatabaseProgress, DatabaseStatus, NewDatabase, NewToken, TokenList, TokenStatus, check_name,
     find_database,
@@ -59,6 +59,9 @@ impl Node {
                 groups: Vec::from_iter(view.slots.owners_of(number)),
                 ..DatabaseStatus::default()
             });
+            if caller.role < Role::Read {
+                hide_examples(&mut database.whole_uses);
+            }
             // The master withholds the size while two groups count the same rows.
             let is_in_transit = database.keys.is_some() && database.bytes.is_none();
             if let Ok(counts) = &counts

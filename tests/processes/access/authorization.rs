@@ -221,6 +221,11 @@ fn monitor_token_reads_the_status_and_no_key_until_it_is_revoked() {
     wait_until("the new token is accepted", || (run(&["status"]).code == 0).then_some(()));
     WRITER.put(server, "/kv/secret", b"x").assert_status(201);
     assert!(run(&["database", "list"]).assert_exit(0).text().contains("KEYS"));
+    WRITER.connect(server).call(&["DEL", "hidden1", "hidden2"]);
+    wait_until("an admin sees the keys", || {
+        ADMIN.get(server, "/databases").text().contains("hidden1").then_some(())
+    });
+    assert!(!run(&["database", "list", "--json"]).assert_exit(0).text().contains("hidden"));
     assert!(run(&["get", "secret"]).stderr.contains("requires the read role"));
 
     let line = std::fs::read_to_string(env.path("cwd/new.token")).unwrap();
