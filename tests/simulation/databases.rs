@@ -34,7 +34,7 @@ pub struct Database {
     /// The newest revision that an owner has reported. The operator may rely on it from then on.
     confirmed: u64,
     bytes: u64,
-    /// The number of kept keys that were evicted since the last drop.
+    /// The number of kept keys that were evicted since the last drop, move or clear.
     evicted: u64,
 }
 
@@ -80,13 +80,14 @@ impl Database {
         }
         self.bytes = report.bytes;
         let is_dropping = self.confirmed_policy().dropping;
-        if is_dropping {
+        let is_new_owner = before.slots.owner(slot).is_none();
+        if is_dropping || is_new_owner || matches!(effect, Effect::Replace(_)) {
             self.evicted = 0;
         }
         if report.evicted_keys < self.evicted || is_dropping && report.evicted_keys > 0 {
             return Err(format!("{} keys were evicted, but the owner has {report:?}", self.evicted));
         }
-        let has_arrived = before.slots.owner(slot).is_none() && report.keys > 0;
+        let has_arrived = is_new_owner && report.keys > 0;
         Ok(if has_arrived { Some("database moved") } else { event })
     }
 }

@@ -109,7 +109,7 @@ pub enum Bug {
     PageLeaked,
     /// A leader takes the policies of its view even if its group has newer ones.
     StalePolicyWins,
-    /// A database migrates without its policy and its count of evicted keys.
+    /// A database migrates without its policy.
     PolicyNotMigrated,
     /// A router trusts the last migration of a group more than a view that is newer.
     DepartureOutlivesView,

@@ -8,7 +8,7 @@ use crate::access::Caller;
 use crate::error::Result;
 use crate::kv::model::migrations::Migrations;
 use crate::kv::model::{Failure, Key, Outcome, Reply, Selection};
-use crate::kv::txn::{Budget, Config, Environment, ExpiryCursors, GroupState, Limits, Overlay, Txn};
+use crate::kv::txn::{Budget, Environment, ExpiryCursors, GroupState, Limits, Overlay, Published, Txn};
 use crate::kv::types::command::Command;
 use crate::kv::types::pieces;
 use std::cell::Cell;
@@ -131,7 +131,8 @@ fn run_reads(
         has_run_script = transaction.has_script();
 
         // Run it on the snapshot.
-        let large = (budget != ReadBudget::Small).then(|| large_budget(config, transaction, elapsed_us));
+        let large =
+            (budget != ReadBudget::Small).then(|| large_budget(applied, request, transaction, elapsed_us));
         let budget = large.as_ref().unwrap_or(&small);
         let mut txn = Txn::new(&environment, &request.caller, budget, &state, &mut overlay, None);
         txn.may_stream = large.is_some() && !has_run_script;
@@ -238,12 +239,17 @@ fn environment(snapshot: &Snapshot, clock: u64, stale: bool) -> Environment<'_> 
 }
 
 fn large_budget<'a>(
-    config: &Config,
+    applied: &Published,
+    request: &Request,
     transaction: &Transaction,
     elapsed_us: &'a dyn Fn() -> u64,
 ) -> Budget<'a> {
     // Listings have no time limit: they seek at most twice and limit their own page size, so a client would have no
     // way to avoid a timeout.
     let is_listing = matches!(transaction.commands[..], [Command::Keyspace(_)]);
-    Budget::full(config.long, if is_listing { &|| 0 } else { elapsed_us })
+    let mut limits = applied.config.long;
+    if transaction.has_script() {
+        limits.time_us = limits.time_us.min(request.time_limit_us(&applied.control));
+    }
+    Budget::full(limits, if is_listing { &|| 0 } else { elapsed_us })
 }

@@ -3,7 +3,7 @@
 use crate::access::Caller;
 use crate::api::slots::database_slot;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::model::{Key, Reply, RequestLimits, check_value_size};
+use crate::kv::model::{ControlState, Key, Reply, RequestLimits, check_value_size};
 use crate::kv::script::Script;
 use crate::kv::txn::clients::receipts::ReceiptId;
 use crate::kv::types::command::Command;
@@ -65,6 +65,12 @@ impl Request {
             [Command::Internal(_) | Command::Resolve(_)] => None,
             _ => Some(self.caller.own_database().unwrap_or_else(|| first.database_of_keys())),
         }
+    }
+
+    /// Returns the time limit that the operator has set for the database that pays, in microseconds.
+    pub fn time_limit_us(&self, control: &ControlState) -> u64 {
+        let limit_ms = self.payer().and_then(|database| control.policy(database).max_transaction_ms);
+        limit_ms.map_or(u64::MAX, |limit_ms| limit_ms.saturating_mul(1000))
     }
 
     /// Returns whether all transactions are read-only.

@@ -217,6 +217,7 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     let slots = out.slots.clone();
     let to = out.to;
     schedule_purge(migrations, &slots);
+    slots.databases().for_each(|database| txn.reset_statistics(database));
     update_slots(txn, |table| table.unassign(&slots))?;
     txn.release_catalogs(&databases_of(&slots))?;
     txn.push_instruction(Instruction::Handover { moved: slots, owned: txn.slots().assigned_slots() });

@@ -1,9 +1,9 @@
 //! The replicated state of the operations that concern a whole group. It is stored in one row.
 
 use super::migrations::{Migrations, OutPhase};
-use super::{ArchiveHold, DatabaseCounts, DatabaseState, KeyCount, Lock, WholeUse, first_slot};
+use super::{ArchiveHold, DatabaseState, Lock, WholeUse};
 use crate::access::{DatabaseId, Generation};
-use crate::api::slots::{HASH_SLOT_COUNT, SlotTable, database_slots};
+use crate::api::slots::{HASH_SLOT_COUNT, database_slots};
 use crate::api::{DatabasePolicy, Layout, SlotSet};
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
@@ -88,15 +88,6 @@ impl ControlState {
         self.migrations
             .outgoing_in(OutPhase::Frozen)
             .is_some_and(|out| out.slots.overlaps(&database_slots(database)))
-    }
-
-    /// Adds the numbers of evicted keys to the `counts` of a group that owns `slots`.
-    pub fn with_evictions(&self, mut counts: DatabaseCounts, slots: &SlotTable) -> DatabaseCounts {
-        for (database, state) in &self.databases {
-            let count = KeyCount { evicted: state.evicted_keys as i64, ..KeyCount::default() };
-            counts.add_owned(first_slot(*database), count, slots);
-        }
-        counts
     }
 
     pub fn lock_of(&self, database: u8) -> Option<&Lock> {

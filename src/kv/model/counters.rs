@@ -34,8 +34,6 @@ pub struct Counters {
     pub unreferenced_bytes: u64,
     /// The clock that measures the age of sessions, in milliseconds. Unlike the group clock, it skips downtime.
     pub session_clock: u64,
-    /// The number of keys that the group has ever removed or replaced because their TTL had passed.
-    pub expired: u64,
     /// The last [unique time](crate::kv::Txn::unique_time_us) before this entry, in microseconds on the group clock.
     /// The next leader continues after it, even if its clock is behind.
     pub last_unique_us: u64,
@@ -89,7 +87,7 @@ impl Counters {
         self.unreferenced_bytes = self.unreferenced_bytes.saturating_sub(bytes);
     }
 
-    fn unsigned_fields(&mut self) -> [&mut u64; 13] {
+    fn unsigned_fields(&mut self) -> [&mut u64; 12] {
         let Counters {
             index,
             term,
@@ -102,7 +100,6 @@ impl Counters {
             unreferenced,
             unreferenced_bytes,
             session_clock,
-            expired,
             last_unique_us,
             wall_offset: _,
         } = self;
@@ -118,7 +115,6 @@ impl Counters {
             unreferenced,
             unreferenced_bytes,
             session_clock,
-            expired,
             last_unique_us,
         ]
     }
@@ -137,11 +133,11 @@ pub struct KeyCount {
     pub uploading: i64,
     /// The bytes of deleted values that cleanup has yet to remove. They are not part of `bytes`.
     pub garbage: i64,
-    /// The keys that have been evicted. It is set only in replies, because the control state keeps it.
+    /// The keys that have been evicted. It starts at 0 in each group that the database moves to.
     pub evicted: i64,
     /// The hashes with a field that has a TTL.
     pub with_field_ttls: i64,
-    /// See [`Counters::expired`]. It is set only in replies, where database 0 has the number for all databases.
+    /// The keys that have been removed or replaced because their TTL had passed, counted like `evicted`.
     pub expired: i64,
 }
 
@@ -154,6 +150,11 @@ impl KeyCount {
             garbage: self.garbage,
             ..KeyCount::default()
         }
+    }
+
+    /// Returns the fields that are kept for each database, rather than for each slot.
+    pub fn of_database(self) -> KeyCount {
+        KeyCount { keys: 0, expiring: 0, with_field_ttls: 0, ..self }
     }
 
     /// Returns whether any key or field has a TTL.
@@ -241,7 +242,7 @@ impl DatabaseCounts {
         if slots.owner(slot).is_some() {
             self.add(database, count);
         } else if owns_part_of(slots, database) {
-            self.add(database, count.sizes());
+            self.add(database, count.of_database());
         }
     }
 

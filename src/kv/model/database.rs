@@ -14,7 +14,6 @@ pub struct DatabaseState {
     /// The bytes by which a lowered limit, a restore or an import has left the database above its limit. They do not
     /// count against the writers of a cache or the consumers of a queue. Cleanup lowers this as the database shrinks.
     pub excess: u64,
-    pub evicted_keys: u64,
 }
 
 impl DatabaseState {

@@ -153,12 +153,13 @@ impl Group {
     }
 
     fn watch(&mut self, name: &str) -> Transaction {
-        let Reply::Array(replies) = self.run(KeyCommand::Versions(vec![key(name)])) else { panic!() };
+        self.watch_key(key(name))
+    }
+
+    fn watch_key(&mut self, key: Key) -> Transaction {
+        let Reply::Array(replies) = self.run(KeyCommand::Versions(vec![key.clone()])) else { panic!() };
         let expected = Expected::from_versions_reply(&replies[0]).unwrap();
-        Transaction {
-            preconditions: vec![Precondition { key: key(name), expected }],
-            ..Transaction::default()
-        }
+        Transaction { preconditions: vec![Precondition { key, expected }], ..Transaction::default() }
     }
 
     fn holds(&mut self, watch: &Transaction) -> bool {

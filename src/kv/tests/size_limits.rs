@@ -214,6 +214,15 @@ fn receipts_of_a_database_have_a_budget() {
 }
 
 #[test]
+fn refused_transaction_does_not_break_a_later_watch() {
+    let mut group = Group::new();
+    group.set_policy(limit(1, 50, false));
+    assert_eq!(group.attempt("SET a 1;DEL a;SET b #"), Err(ErrorCode::DatabaseFull));
+    let watch = group.watch_key(Key::new(DATABASE, "a".into()).unwrap());
+    assert!(group.holds(&watch));
+}
+
+#[test]
 fn holes_and_content_types_count_towards_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 200, false));

@@ -13,8 +13,7 @@ const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
 /// What to do about a transaction that has reached its time limit.
-pub const TIME_HINT: &str =
-    "do less work at a time, or raise --max-transaction-time of the database or on every node";
+pub const TIME_HINT: &str = "do less work at a time, or raise --max-transaction-time: the lower of the database's and the nodes' applies";
 
 /// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
 const INTERNAL: Limits = Limits {

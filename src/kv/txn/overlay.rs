@@ -219,8 +219,8 @@ impl Overlay {
         let mut sizes = KeyCount::default();
         deltas.retain_mut(|(slot, delta)| {
             if *slot < HASH_SLOT_COUNT {
-                sizes += delta.sizes();
-                *delta = *delta - delta.sizes();
+                sizes += delta.of_database();
+                *delta = *delta - delta.of_database();
             }
             *delta != KeyCount::default()
         });

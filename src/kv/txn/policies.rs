@@ -8,7 +8,7 @@ use crate::api::DatabasePolicy;
 use crate::api::slots::split_database;
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount};
+use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount, first_slot};
 use crate::store::keys;
 
 /// A database may have this many bytes of garbage even if its limit is lower.
@@ -33,12 +33,28 @@ impl Txn<'_> {
         }
         let count = self.count_of(database);
         let state = self.control_mut().databases.entry(database).or_default();
+        let has_new_owner = policy.dropping || policy.generation != state.policy.generation;
         state.policy = policy;
         state.excess = state.overshoot(count);
-        if policy.dropping {
-            state.evicted_keys = 0;
+        if has_new_owner {
+            self.reset_statistics(database);
         }
         self.prepare_for_eviction(database);
+    }
+
+    /// Sets the numbers of evicted and expired keys to 0.
+    pub fn reset_statistics(&mut self, database: u8) {
+        let KeyCount { evicted, expired, .. } = self.count_of(database);
+        self.count_for_database(
+            database,
+            KeyCount { evicted: -evicted, expired: -expired, ..KeyCount::default() },
+        );
+    }
+
+    /// Adds to the [fields](KeyCount::of_database) that are kept for `database` as a whole.
+    #[inline]
+    pub fn count_for_database(&mut self, database: u8, delta: KeyCount) {
+        self.overlay.count_deltas.push((first_slot(database), delta));
     }
 
     /// Takes over the state of a database that has migrated here. The newer of the two groups' policies wins.

@@ -37,7 +37,7 @@ pub struct Published {
 impl Published {
     /// Describes the databases that have data or a policy in the group's slots, sorted by number.
     pub fn database_reports(&self) -> Vec<DatabaseReport> {
-        let counts = self.control.with_evictions(self.databases.clone(), &self.slots);
+        let counts = &self.databases;
         let mut numbers: BTreeSet<u8> = counts.iter().map(|(number, _)| number).collect();
         numbers.extend(self.control.databases.keys().filter(|number| owns_part_of(&self.slots, **number)));
         let describe = |number| {

@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::{Change, Removal};
 use crate::kv::model::{
     ChunkedValue, CommandError, Failure, Key, KeyCount, NotifyFlags, Outcome, Pin, Reply, Value, ValueData,
-    check_value_size, first_slot,
+    check_value_size,
 };
 use crate::store::keys::{self, RowKey};
 use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
@@ -507,6 +507,7 @@ impl Txn<'_> {
         } else if change == Change::Delete {
             self.notify(NotifyFlags::GENERIC, "del", key)?;
         } else if change == Change::Evicted {
+            self.count_for_database(split_database(key).0, KeyCount { evicted: 1, ..KeyCount::default() });
             self.notify(NotifyFlags::EVICTED, "evicted", key)?;
         }
         self.remove_record(key, &stored.meta, Some(change))
@@ -514,7 +515,7 @@ impl Txn<'_> {
 
     fn record_expiry(&mut self, key: &[u8], meta: &Meta) -> Result<(), Failure> {
         if meta.ends_at() == meta.expires {
-            self.counters_mut().expired += 1;
+            self.count_for_database(split_database(key).0, KeyCount { expired: 1, ..KeyCount::default() });
             return self.notify(NotifyFlags::EXPIRED, "expired", key);
         }
         self.notify(NotifyFlags::HASH, "hexpired", key)?;
@@ -666,11 +667,11 @@ impl Txn<'_> {
         counters.expiring =
             (counters.expiring + u64::from(due.is_some())).saturating_sub(was_due.is_some().into());
         counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
-        if delta != delta.sizes() {
+        if delta != delta.of_database() {
             self.overlay.count_deltas.push((slot(key), delta));
         } else if delta.bytes != 0 {
             // Sizes are kept by database, so the key need not be hashed.
-            self.overlay.count_deltas.push((first_slot(split_database(key).0), delta));
+            self.count_for_database(split_database(key).0, delta);
         }
         if was_due != due {
             if let Some(time) = was_due {

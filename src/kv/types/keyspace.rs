@@ -10,7 +10,7 @@ use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, KeyCount, ListEntry, Page, Reply};
+use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, ListEntry, Page, Reply};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
@@ -123,10 +123,7 @@ impl KeyspaceCommand {
 
 /// Returns the number of keys in each database, or zero if the caller may not read all of them.
 pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
-    let mut counts = txn.control().with_evictions(txn.database_counts(), txn.slots());
-    if txn.caller().has_all_databases() {
-        counts.add(0, KeyCount { expired: txn.counters().expired as i64, ..KeyCount::default() });
-    }
+    let counts = txn.database_counts();
     counts.iter().filter(|(database, _)| txn.caller().check_database(Some(*database)).is_ok()).collect()
 }
 

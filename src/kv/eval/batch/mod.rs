@@ -124,6 +124,7 @@ impl<'a> Batch<'a> {
     ) -> Result<Outcome, Failure> {
         self.had_effect = false;
         self.shortages.clear();
+        self.hints.deletions.roll_back_to(self.state.counters.version);
         let entry_capacity = if self.is_long {
             // During a migration, each row is also named in the outbox.
             (entry::MAX_BYTES as u64).max(3 * budget.limits().written_bytes)
@@ -395,12 +396,7 @@ impl<'a> Batch<'a> {
     fn time_limit_us(&self, request: &Request) -> u64 {
         let is_load =
             request.transactions.iter().all(|transaction| sizes::is_exempt(&request.caller, transaction));
-        let limit_ms =
-            request.payer().and_then(|database| self.state.control.policy(database).max_transaction_ms);
-        match limit_ms {
-            Some(limit_ms) if !is_load => limit_ms.saturating_mul(1000),
-            _ => u64::MAX,
-        }
+        if is_load { u64::MAX } else { request.time_limit_us(&self.state.control) }
     }
 
     fn record_cleanup(&mut self, command: &InternalCommand, result: &Result<Outcome, Failure>) {

@@ -15,6 +15,8 @@ pub struct DeletionHistory {
     buckets: Vec<u64>,
     /// Records up to this version may have been deleted without being recorded.
     floor: u64,
+    /// No bucket has a higher version.
+    highest: u64,
 }
 
 impl DeletionHistory {
@@ -28,6 +30,17 @@ impl DeletionHistory {
         }
         let bucket = &mut self.buckets[bucket_of(key)];
         *bucket = version.max(*bucket);
+        self.highest = version.max(self.highest);
+    }
+
+    /// Forgets the records above the group's current `version`. Their transactions were rolled back, and they would count as
+    /// recent until the group has caught up with them.
+    #[inline]
+    pub fn roll_back_to(&mut self, version: u64) {
+        if self.highest > version {
+            self.buckets.iter_mut().for_each(|bucket| *bucket = version.min(*bucket));
+            self.highest = version;
+        }
     }
 
     pub fn raise_floor(&mut self, version: u64) {

@@ -207,7 +207,7 @@ impl Txn<'_> {
     }
 
     /// Removes keys until they add up to `bytes`, or the step is over. Returns their size.
-    fn remove_keys(&mut self, database: u8, mut state: DatabaseState, bytes: u64) -> Result<u64, Failure> {
+    fn remove_keys(&mut self, database: u8, state: DatabaseState, bytes: u64) -> Result<u64, Failure> {
         /// One lap is finished, the next finds a horizon, and the third must find a victim if there can be any.
         const MAX_FRUITLESS_LAPS: usize = 3;
         let mut sweeps = self.environment.applied.evictor.sweeps.lock();
@@ -236,13 +236,9 @@ impl Txn<'_> {
                 self.delete_record(key, &stored, Change::Expired)?;
             } else {
                 self.delete_record(key, &stored, Change::Evicted)?;
-                state.evicted_keys += 1;
             }
             removed += key.len() as u64 + stored.meta.logical_size();
             fruitless_laps = 0;
-        }
-        if removed > 0 {
-            self.control_mut().databases.insert(database, state);
         }
         Ok(removed)
     }

@@ -321,10 +321,7 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
             ];
             fields.extend(statistics::totals(session));
             if let Some(total) = counts().await.all.as_ref().map(DatabaseCounts::total) {
-                if caller.has_all_databases() {
-                    fields.push(format!("expired_keys:{}", total.expired));
-                }
-                fields.push(format!("evicted_keys:{}", total.evicted));
+                fields.push(format!("expired_keys:{} evicted_keys:{}", total.expired, total.evicted));
             }
             let [channels, patterns, sharded] = node.push.count_local_topics(caller);
             fields.push(format!(
