@@ -25,7 +25,7 @@ pub struct DatabasePolicy {
     pub max_size: Option<u64>,
     /// Whether keys are evicted to stay within `max_size`. Otherwise, writes are rejected at the limit.
     pub evict: bool,
-    /// Lowers `--max-transaction-time` for the writes of this database. In milliseconds.
+    /// Lowers `--max-transaction-time` for this database. In milliseconds.
     pub max_transaction_ms: Option<u64>,
     /// How the database is placed.
     pub layout: Layout,
@@ -89,7 +89,7 @@ pub struct DatabaseStatus {
     /// The share of its group's time that its writes and its cleanup have taken in the last few seconds, in percent. If it
     /// is spread, this is the largest share.
     pub time_percent: u8,
-    /// Whether it wants more than its share, so that the writes of other databases are delayed.
+    /// Whether it takes the most time in its group and wants more than its share, so that the writes of other databases are delayed.
     pub holds_up_others: bool,
     /// Whether a write has been rejected at the limit in the last ten seconds.
     pub rejects_writes: bool,
@@ -101,8 +101,11 @@ impl DatabaseStatus {
     /// Says that the database [holds up others](DatabaseStatus::holds_up_others), if it does.
     pub fn time_warning(&self) -> Option<String> {
         let (name, percent) = (self.label(), self.time_percent);
-        self.holds_up_others
-            .then(|| format!("database {name} holds up others: it takes {percent}% of its group's time"))
+        self.holds_up_others.then(|| {
+            format!(
+                "database {name} holds up others: it takes {percent}% of its group's time, and wants more"
+            )
+        })
     }
 
     /// Returns how messages and commands refer to the database, such as `shop` or `7`.

@@ -505,7 +505,7 @@ fn databases(status: &MasterStatus) -> String {
         return String::new();
     }
     let mut by_size = status.databases.clone();
-    by_size.sort_by_key(|database| Reverse(database.bytes));
+    by_size.sort_by_key(|database| Reverse((database.holds_up_others, database.bytes)));
     let (shown, others) = by_size.split_at(by_size.len().min(MAX_DATABASE_ROWS));
     let table = match SingleServer::of(status) {
         Some(_) => database_table::render_without_placement(shown),
@@ -516,7 +516,7 @@ fn databases(status: &MasterStatus) -> String {
         out += &format!("and {} more: catstore database list\n", others.len());
     }
     out.extend(by_size.iter().filter_map(limit_note));
-    out.extend(by_size.iter().filter_map(time_note));
+    out.extend(by_size.iter().filter_map(|database| time_note(database, status.groups.len() > 1)));
     for group in &status.groups {
         let mut reports = status.workers.iter().filter_map(WorkerStatus::live_report);
         if let Some(report) = reports.find(|report| report.group == group.group && report.disk_full) {
@@ -526,15 +526,18 @@ fn databases(status: &MasterStatus) -> String {
     out
 }
 
-fn time_note(database: &DatabaseStatus) -> Option<String> {
+fn time_note(database: &DatabaseStatus, has_other_groups: bool) -> Option<String> {
     let warning = database.time_warning()?;
     let name = database.label();
-    Some(format!(
+    let mut note = format!(
         "{warning}\n  \
          see what it runs: catstore top\n  \
-         stop its long scripts sooner: catstore database set {name} --max-transaction-time 1s\n  \
-         or move it: catstore database set {name} --group GROUP\n"
-    ))
+         if it runs long scripts, bound them: catstore database set {name} --max-transaction-time 1s\n"
+    );
+    if has_other_groups {
+        note += &format!("  or move it: catstore database set {name} --group GROUP\n");
+    }
+    Some(note)
 }
 
 fn limit_note(database: &DatabaseStatus) -> Option<String> {

@@ -37,7 +37,7 @@ function showWarnings(list, databases) {
       html('code', {}, `catstore database set ${name} --max-size SIZE`));
   }), ...databases.filter(database => database.holds_up_others).map(database =>
     html('li', {className: 'warning'},
-      `Database ${nameOf(database)} holds up others: it takes ${database.time_percent}% of its group's time. `,
+      `Database ${nameOf(database)} holds up others: it takes ${database.time_percent}% of its group's time, and wants more. `,
       html('a', {href: '#top'}, 'See what it runs'))));
 }
 
