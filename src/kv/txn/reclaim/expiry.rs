@@ -102,7 +102,8 @@ impl Txn<'_> {
                 }
                 *allowance -= self.expire_key(database, &cursor, *allowance)?;
                 cursor.push(0);
-                if self.is_half_spent() || self.budget.spent_us() >= time_us {
+                // A hash that has used up the allowance may have further expired fields.
+                if *allowance == 0 || self.is_half_spent() || self.budget.spent_us() >= time_us {
                     break 'pages;
                 }
             }
