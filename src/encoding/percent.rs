@@ -1,12 +1,9 @@
-//! Strict percent-encoding (RFC 3986, section 2.1), as used for keys in URLs, token files and archives.
+//! Strict percent-decoding (RFC 3986, section 2.1), as used for keys in URLs.
 
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, percent_encode};
+use percent_encoding::percent_decode;
 use std::borrow::Cow;
-
-/// Everything except the unreserved characters.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// Decodes `%XX` escapes and leaves all other bytes unchanged.
 ///
@@ -24,9 +21,4 @@ pub fn decode(text: &[u8]) -> Result<Vec<u8>> {
         }
     }
     Ok(Cow::from(percent_decode(text)).into_owned())
-}
-
-/// Encodes `bytes` as one path segment.
-pub fn encode(bytes: &[u8]) -> String {
-    percent_encode(bytes, ESCAPED).to_string()
 }

@@ -100,7 +100,8 @@ pub struct DatabaseStatus {
 impl DatabaseStatus {
     /// Says that the database [holds up others](DatabaseStatus::holds_up_others), if it does.
     pub fn time_warning(&self) -> Option<String> {
-        let (name, percent) = (self.label(), self.time_percent);
+        let name = self.label();
+        let percent = self.time_percent;
         self.holds_up_others.then(|| {
             format!(
                 "database {name} holds up others: it takes {percent}% of its group's time, and wants more"

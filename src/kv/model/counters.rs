@@ -143,6 +143,7 @@ pub struct KeyCount {
 
 impl KeyCount {
     /// Returns only the sizes.
+    #[cfg(feature = "internals")]
     pub fn sizes(self) -> KeyCount {
         KeyCount {
             bytes: self.bytes,

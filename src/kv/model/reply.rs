@@ -277,6 +277,7 @@ pub struct ChunkedValue {
     pub pin: Pin,
 }
 
+#[cfg(feature = "internals")]
 impl ChunkedValue {
     /// Returns the number of chunks.
     pub fn chunk_count(&self) -> u32 {

@@ -489,6 +489,4 @@ pub fn overloaded(what: &str) -> Error {
 }
 
 #[cfg(test)]
-mod fairness_tests;
-#[cfg(test)]
 mod tests;

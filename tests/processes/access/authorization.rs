@@ -214,7 +214,8 @@ fn switching_tokens_in_a_transaction_does_not_combine_their_permissions() {
 #[test]
 fn monitor_token_reads_the_status_and_no_key_until_it_is_revoked() {
     let cluster = TenantCluster::start(1);
-    let (server, env) = (&cluster.servers[0], &cluster.env);
+    let server = &cluster.servers[0];
+    let env = &cluster.env;
     let old_file = std::fs::read(env.path("cwd/tokens")).unwrap();
     env.run(&["token", "tokens", "--role", "monitor", "--output", "new.token"]).assert_exit(0);
     let run = |command: &[&str]| env.run_at(server, &[command, &["--token-file", "new.token"]].concat());

@@ -130,7 +130,7 @@ fn request_ids_count_only_against_their_tenant() {
     let _turn = catstore_harness::heavy_test();
     let cluster = TenantCluster::start(1);
     let worker = &cluster.servers[0];
-    let limit = ["database", "set", "0", "--whole", "--max-size", "1MiB", "--token-file", "tokens"];
+    let limit = ["database", "set", "0", "--whole", "--max-size", "1MiB", "--yes", "--token-file", "tokens"];
     cluster.env.run_at(worker, &limit).assert_exit(0);
     let first = put_once(BYSTANDER, worker, "b/key", "first").assert_status(201).version();
     let accepted = flood(worker, LIMIT + 100, |session, number| {

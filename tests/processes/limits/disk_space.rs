@@ -61,7 +61,8 @@ impl Hog {
     }
 
     fn store_values(&mut self) {
-        let (name, value) = (self.name(), "v".repeat(10_000));
+        let name = self.name();
+        let value = "v".repeat(10_000);
         let mut redis = self.redis();
         redis.pipeline(&vec![format!("RPUSH rows {value}"); 300]);
         redis.pipeline(&[format!("COPY rows {name}"), format!("SETRANGE sparse{name} 400000000 x")]);
@@ -153,7 +154,7 @@ fn login(port: u16, token: &str) -> Redis {
 
 fn create_database(cluster: &Cluster, name: &str) -> String {
     let created =
-        cluster.run(&["database", "create", name, "--max-size", &LIMIT_BYTES.to_string(), "--json"]);
+        cluster.run(&["database", "create", name, "--max-size", &format!("{LIMIT_BYTES}B"), "--json"]);
     created.assert_exit(0).json()["token"].as_str().unwrap().to_owned()
 }
 

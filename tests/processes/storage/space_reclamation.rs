@@ -75,11 +75,13 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
 fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
     let mut cluster = Cluster::start_with(&SHORT_HISTORY);
     let worker = &mut cluster.server;
-    run_on_keys(worker, 40_000, "SET", &[&[b'v'; 250]]);
-    run_on_keys(worker, 40_000, "EXPIRE", &[b"3"]);
+    run_on_keys(worker, 80_000, "SET", &[&[b'v'; 250]]);
+    run_on_keys(worker, 80_000, "EXPIRE", &[b"3"]);
     worker.stop();
     worker.restart();
-    wait_until("the data directory has shrunk", || (size(worker, "") < 8 * MIB).then_some(()));
+    wait_until("the keys have expired", || (worker_status(worker)["keys"] == 0).then_some(()));
+    // A quiet replica with enough space tolerates 16 MiB of garbage in its index.
+    wait_until("the data directory has shrunk", || (size(worker, "") < 18 * MIB).then_some(()));
 }
 
 #[test]

@@ -1,3 +1,5 @@
+mod fairness;
+
 use super::*;
 use crate::replica::machine::Proposal;
 use crate::replica::test_machine::{Reply, Request, TestMachine, put};

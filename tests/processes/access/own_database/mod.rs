@@ -177,8 +177,10 @@ fn node_that_reaches_no_master_keeps_an_old_token_from_the_next_owner() {
     let mut fleet = Fleet::split(1, 1, Links::Proxied);
     fleet.run(&["rebalance", "--auto", "off"]).assert_exit(0);
     fleet.add_group();
-    let (master, stale) = (&fleet.masters[0], &fleet.members[1]);
+    let master = &fleet.masters[0];
+    let stale = &fleet.members[1];
     let old = Token::of(fleet.run(&["database", "create", "old", "--group", "0", "--json"]));
+    assert!(old.0.starts_with("catdb16_"));
     let mut redis = old.listen(stale, "SET secret old");
     let mut watch = old.watch(stale, "values=true").unwrap();
 
@@ -186,9 +188,8 @@ fn node_that_reaches_no_master_keeps_an_old_token_from_the_next_owner() {
     net.set(master.port, stale.port, LinkState::Stalled);
     net.set(stale.port, master.port, LinkState::Stalled);
     fleet.run(&["database", "drop", "old", "--yes"]);
-    let created = fleet.run(&["database", "create", "next", "--group", "0", "--json"]).json();
-    assert_eq!(created["number"], 16);
-    Token(created["token"].as_str().unwrap().to_owned()).listen(&fleet.members[0], "SET secret private");
+    let next = Token::of(fleet.run(&["database", "token", "16", "--name", "next", "--json"]));
+    next.listen(&fleet.members[0], "SET secret private");
 
     for command in ["GET secret", "DEL secret"] {
         assert!(matches!(redis.query(command), Err(_) | Ok(Value::Error(_))), "{command}");

@@ -1,6 +1,6 @@
 //! Runs a leader's queue in simulated time, against random mixes of applications.
 
-use super::*;
+use super::super::*;
 use crate::replica::machine::Proposal;
 use crate::replica::test_machine::{Reply, Request, TestMachine};
 use proptest::prelude::*;
@@ -129,7 +129,7 @@ impl Leader {
         self.receive(false);
         if !self.queue.is_ready() {
             self.now_us += 1000;
-            self.idle_us += if self.queue.len() > 0 { 1000 } else { 0 };
+            self.idle_us += if self.queue.is_empty() { 0 } else { 1000 };
             return;
         }
         let now = self.now_us / 1000;
