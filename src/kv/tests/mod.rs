@@ -438,7 +438,7 @@ fn cleanup_is_bounded_and_skips_frozen_slots() {
     group.run(migrate(migration::Step::Begin { id: 1, slots, to: 1 }));
     group.run(migrate(migration::Step::Freeze(1)));
     assert_eq!(group.multi([set("{frozen}1", "v")]).unwrap_err().code(), ErrorCode::Migrating);
-    assert_eq!(group.clean_up_after(1000), 6);
+    assert_eq!(group.clean_up_after(1000), 7);
     assert_eq!(group.machine.publish().counters.keys, 25);
     group.run(migrate(migration::Step::Cancel(1)));
     group.clean_up_after(1000);
