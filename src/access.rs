@@ -3,7 +3,8 @@
 //! A protocol adapter authenticates a token and obtains a [`Caller`], which travels with the request to the
 //! group's leader. The leader checks the caller's permissions on every key access.
 
-use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, split_database};
+use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, database_slots, split_database};
+use crate::api::{MAX_SUB_DATABASE, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -93,6 +94,19 @@ impl Databases {
     pub fn iter(self) -> impl Iterator<Item = u8> {
         (0..DATABASE_COUNT).filter(move |database| self.contains(*database))
     }
+
+    /// Returns the lowest number.
+    pub fn first(self) -> u8 {
+        self.iter().next().unwrap_or_default()
+    }
+
+    pub fn overlaps(self, other: Databases) -> bool {
+        self.0.iter().zip(other.0).any(|(left, right)| left & right != 0)
+    }
+
+    pub fn slots(self) -> SlotSet {
+        SlotSet::from_spans(self.iter().flat_map(|database| database_slots(database).spans().to_vec()))
+    }
 }
 
 impl FromStr for Databases {
@@ -127,6 +141,67 @@ pub struct Generation {
     pub revision: (u64, u64),
 }
 
+/// A sub-database, such as `shop/1`, and the number that the tokens of its parent select.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct SubDatabase {
+    pub number: u8,
+    pub database: DatabaseId,
+}
+
+/// Translates between the numbers that a client sees and those of the cluster. By default, they are the same.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Numbering(Option<[u8; MAX_SUB_DATABASE as usize + 1]>);
+
+impl Numbering {
+    /// No database has this number.
+    const MISSING: u8 = DATABASE_COUNT;
+
+    /// Returns the numbering in which `parent` is 0. Each of the `sub_databases` is a number of the cluster, and the
+    /// number that it gets.
+    pub fn of(parent: u8, sub_databases: impl IntoIterator<Item = (u8, u8)>) -> Numbering {
+        let mut databases = [Numbering::MISSING; MAX_SUB_DATABASE as usize + 1];
+        for (database, number) in sub_databases.into_iter().chain([(parent, 0)]) {
+            if let Some(entry) = databases.get_mut(usize::from(number)) {
+                *entry = database;
+            }
+        }
+        Numbering(Some(databases))
+    }
+
+    /// Returns the database that the client means by `number`, if it has one.
+    #[inline]
+    pub fn database(self, number: u8) -> Option<u8> {
+        let database = match self.0 {
+            None => number,
+            Some(databases) => *databases.get(usize::from(number))?,
+        };
+        (database != Numbering::MISSING).then_some(database)
+    }
+
+    /// Returns the number that the client sees for `database`, if it has that database.
+    pub fn number(self, database: u8) -> Option<u8> {
+        let Some(databases) = self.0 else { return Some(database) };
+        databases.iter().position(|known| *known == database).map(|number| number as u8)
+    }
+
+    /// Like [`Numbering::number`], for a report. A sub-database that has been dropped since counts as its parent.
+    pub fn shown(self, database: u8) -> u8 {
+        self.number(database).unwrap_or(0)
+    }
+
+    /// Returns the highest number plus one.
+    pub fn count(self) -> u8 {
+        let highest = (0..DATABASE_COUNT).rfind(|number| self.database(*number).is_some());
+        highest.map_or(0, |number| number + 1)
+    }
+
+    pub fn databases(self) -> Databases {
+        let Some(databases) = self.0 else { return Databases::ALL };
+        let known = databases.into_iter().filter(|database| *database != Numbering::MISSING);
+        known.fold(Databases::only(databases[0]), Databases::with)
+    }
+}
+
 /// The permissions of an authenticated client.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Caller {
@@ -134,6 +209,7 @@ pub struct Caller {
     pub role: Role,
     /// `None` for a token from the file, which reaches all databases.
     database: Option<DatabaseId>,
+    sub_databases: Vec<SubDatabase>,
 }
 
 impl Caller {
@@ -145,13 +221,39 @@ impl Caller {
 
     /// Creates the caller of a token from the file.
     pub const fn with_role(role: Role) -> Caller {
-        Caller { role, database: None }
+        Caller { role, database: None, sub_databases: Vec::new() }
     }
 
     /// Creates the caller of a database's token, to whom the database looks like a server of its own.
     pub fn of_database(database: DatabaseId, read_only: bool) -> Caller {
         let role = if read_only { Role::Read } else { Role::Write };
-        Caller { role, database: Some(database) }
+        Caller { role, database: Some(database), sub_databases: Vec::new() }
+    }
+
+    /// Lets the token of a database reach these sub-databases of it, and no others.
+    pub fn with_sub_databases(self, sub_databases: Vec<SubDatabase>) -> Caller {
+        Caller { sub_databases, ..self }
+    }
+
+    pub fn sub_databases(&self) -> &[SubDatabase] {
+        &self.sub_databases
+    }
+
+    /// Returns the database of the token and its sub-databases. A token from the file has none.
+    pub fn database_ids(&self) -> impl Iterator<Item = DatabaseId> {
+        self.database.into_iter().chain(self.sub_databases.iter().map(|sub| sub.database))
+    }
+
+    #[inline]
+    pub fn numbering(&self) -> Numbering {
+        let Some(own) = self.own_database() else { return Numbering::default() };
+        Numbering::of(own, self.sub_databases.iter().map(|sub| (sub.database.number, sub.number)))
+    }
+
+    /// Returns whether the caller has the same permissions as `earlier`, apart from further sub-databases.
+    pub fn continues(&self, earlier: &Caller) -> bool {
+        (self.role, self.database) == (earlier.role, earlier.database)
+            && earlier.sub_databases.iter().all(|sub| self.sub_databases.contains(sub))
     }
 
     /// Creates the caller of a token of the first database that has had `number`.
@@ -171,7 +273,7 @@ impl Caller {
     }
 
     pub fn databases(&self) -> Databases {
-        self.own_database().map_or(Databases::ALL, Databases::only)
+        self.numbering().databases()
     }
 
     pub fn has_all_databases(&self) -> bool {
@@ -217,13 +319,11 @@ impl Caller {
     ///
     /// Returns [`ErrorCode::Forbidden`], as do the checks below.
     pub fn check_database(&self, database: Option<u8>) -> Result<()> {
-        let Some(own) = self.own_database() else { return Ok(()) };
-        let hint = match database {
-            Some(database) if database == own => return Ok(()),
-            Some(_) => "choose the database with SELECT, ?db=N or --db N, or use another token",
-            None => "use a token for all databases",
-        };
-        Err(Error::new(ErrorCode::Forbidden, format!("the token is restricted to database {own}")).hint(hint))
+        if self.has_all_databases() || self.database_ids().any(|own| Some(own.number) == database) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorCode::Forbidden, "the token is restricted to its own database")
+            .hint("use a token for all databases"))
     }
 
     /// Checks that the caller may use a stored key, or all keys that a listing with this prefix returns.

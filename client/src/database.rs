@@ -3,14 +3,14 @@
 //! Requests carry keys in their [stored form](crate::api::slots::stored_key), which also determines their slot.
 
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
-use crate::api::{BatchBody, BatchOp, JsonBytes};
+use crate::api::{BatchBody, BatchOp, JsonBytes, database_of_token, sub_databases};
 use crate::error::{Error, ErrorCode, Result};
 use crate::{Client, MAX_KEY_LEN};
 use std::borrow::Cow;
 
 impl Client {
     /// Returns a client whose keys and prefixes are those of the Redis database `number`. A new client uses
-    /// the database of its token, or else database 0.
+    /// the database of its token, or else database 0. The number is that in the cluster; see [`Client::find_database`].
     ///
     /// The two clients share their connections and the topology, and no request is sent. Administrative methods,
     /// such as [`Client::clear_group`], still apply to all databases.
@@ -44,6 +44,21 @@ impl Client {
             sessions: self.sessions.clone(),
             database_prefix: database_prefix(number),
         })
+    }
+
+    /// Returns the number for [`Client::database`] of the database with this name or number. To the token of `shop`, the
+    /// text `0` means `shop`, and `1` means `shop/1`. No request is sent.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::BadRequest`] if there is no such database.
+    pub fn find_database(&self, text: &str) -> Result<u8> {
+        let view = self.cached_view();
+        let own = self.token.as_deref().and_then(database_of_token);
+        let (Some(own), Ok(wanted)) = (own, text.parse::<u8>()) else { return view.find_database(text) };
+        let mut numbers = sub_databases(&view.databases, own).chain([(own, 0)]);
+        let found = numbers.find(|(_, number)| *number == wanted).map(|(database, _)| database);
+        found.ok_or_else(|| Error::new(ErrorCode::BadRequest, format!("the token has no database {wanted}")))
     }
 
     /// Returns the number of the database that this client uses.

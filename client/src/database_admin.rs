@@ -53,8 +53,29 @@ impl Client {
     ///
     /// As for [`Client::set_database`]. It is also a conflict if no number is free.
     pub fn create_database(&self, database: &NewDatabase) -> Result<IssuedToken> {
+        crate::api::check_name(&database.name)?;
         let secret = database.secret.clone().map_or_else(TokenSecret::random, Ok)?;
         self.issue_token("/databases", &NewDatabase { secret: Some(secret), ..database.clone() })
+    }
+
+    /// Creates a sub-database such as `shop/1`, which the tokens of `shop` reach as number 1. Returns once its policy is in
+    /// effect.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::create_database`].
+    pub fn create_sub_database(&self, database: &NewDatabase) -> Result<DatabaseProgress> {
+        if crate::api::split_sub_database(&database.name).is_none() {
+            return Err(Error::new(
+                ErrorCode::Usage,
+                "the name of a sub-database has a number, as in shop/1",
+            ));
+        }
+        self.wait_for_policy(self.change_database(
+            Method::POST,
+            "/databases",
+            Some(&encode_json(database)?),
+        )?)
     }
 
     /// Changes the settings of a database. Returns once its policy is in effect, even if it is still moving.

@@ -137,14 +137,10 @@ impl Client {
     ) -> Result<NodeResponse, AttemptError> {
         // Resolve the name first, so that a DNS failure is not mistaken for a broken connection.
         address.to_socket_addrs().map_err(|error| unresolved(address, error))?;
-        let mut uri = format!("http://{address}{}", request.path);
-        // Keys are sent in their stored form, which is the default only without the token of a database.
-        if self.token.as_deref().and_then(crate::api::database_of_token).is_some()
-            && ["/kv", "/batch", "/watch"].iter().any(|path| request.path.starts_with(path))
-        {
-            uri += if uri.contains('?') { "&db=0" } else { "?db=0" };
-        }
+        let uri = format!("http://{address}{}", request.path);
         let mut builder = HttpRequest::builder().method(&request.method).uri(uri);
+        // This client routes by the numbers of the cluster, and sends keys in their stored form.
+        builder = builder.header(crate::api::NUMBERS_HEADER, "cluster");
         for (name, value) in &request.headers {
             builder = builder.header(*name, value);
         }

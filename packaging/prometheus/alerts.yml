@@ -85,7 +85,8 @@ groups:
       - alert: CatstoreDatabaseNearlyFull
         expr: |
           max by (cluster, namespace, job, database) (
-            catstore_database_size_bytes / catstore_database_limit_bytes and catstore_database_evicts == 0
+            catstore_database_size_bytes / catstore_database_limit_bytes
+            and (catstore_database_evicts == 0 or catstore_database_refuses_writes == 1)
           ) >= 0.9
         for: 1m
         labels: {severity: warning}

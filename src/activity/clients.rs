@@ -70,7 +70,7 @@ pub struct ClientReport {
     name: String,
     token: String,
     library: String,
-    db: u8,
+    pub db: u8,
     age_seconds: u64,
     idle_seconds: u64,
     flags: String,

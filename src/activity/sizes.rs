@@ -15,7 +15,7 @@ const MAX_POINTS: usize = 360;
 pub struct SizePoint {
     time: u64,
     /// By database. Unknown sizes are omitted.
-    bytes: BTreeMap<u8, u64>,
+    pub bytes: BTreeMap<u8, u64>,
 }
 
 struct Sample {

@@ -1,5 +1,6 @@
 //! Counts and latencies of requests, for metrics and `INFO`.
 
+use crate::api::{ClusterView, Lookups};
 use crate::kv::Cost;
 use crate::telemetry::latency::Latencies;
 use foldhash::HashMap;
@@ -55,8 +56,18 @@ pub struct Statistics {
     /// The number of Redis errors, by their first word and in total.
     pub error_classes: BTreeMap<String, u64>,
     pub errors: u64,
-    pub hits: u64,
-    pub misses: u64,
+    pub lookups: Lookups,
+    /// Indexed by number, up to the highest that has been used.
+    databases: Vec<DatabaseStats>,
+}
+
+/// The requests for one database.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DatabaseStats {
+    /// The [generation](crate::api::DatabasePolicy::generation) that they belong to.
+    generation: u32,
+    pub commands: u64,
+    pub lookups: Lookups,
 }
 
 impl Statistics {
@@ -117,9 +128,35 @@ impl Statistics {
         }
     }
 
-    pub fn add_cost(&mut self, cost: &Cost) {
-        self.hits += u64::from(cost.work.hits);
-        self.misses += u64::from(cost.work.misses);
+    /// Records `commands` requests for `database`, with their total `cost`.
+    #[inline]
+    pub fn add_cost(&mut self, database: u8, commands: u64, cost: &Cost) {
+        let lookups = Lookups { hits: cost.work.hits.into(), misses: cost.work.misses.into() };
+        self.lookups += lookups;
+        let stats = self.database_mut(database);
+        stats.commands += commands;
+        stats.lookups += lookups;
+    }
+
+    #[inline]
+    fn database_mut(&mut self, database: u8) -> &mut DatabaseStats {
+        let index = usize::from(database);
+        if self.databases.len() <= index {
+            self.databases.resize(index + 1, DatabaseStats::default());
+        }
+        &mut self.databases[index]
+    }
+
+    /// Returns the databases that have had requests. First forgets those that `view` shows to have been dropped.
+    pub fn databases(&mut self, view: &ClusterView) -> BTreeMap<u8, DatabaseStats> {
+        for (database, settings) in &view.databases {
+            let generation = settings.policy.generation;
+            let stats = self.database_mut(*database);
+            if stats.generation != generation {
+                *stats = DatabaseStats { generation, ..DatabaseStats::default() };
+            }
+        }
+        (0..=u8::MAX).zip(self.databases.iter().copied()).filter(|(_, stats)| stats.commands > 0).collect()
     }
 
     /// Returns the statistics of each Redis command, or subcommand such as `client|list`.
@@ -144,6 +181,15 @@ impl Statistics {
 
     /// Implements `CONFIG RESETSTAT`, which leaves the routes as they are.
     pub fn reset(&mut self) {
-        *self = Statistics { routes: self.routes().into_iter().collect(), ..Statistics::default() };
+        let routes = self.routes().into_iter().collect();
+        let cleared = |stats: &DatabaseStats| DatabaseStats {
+            generation: stats.generation,
+            ..DatabaseStats::default()
+        };
+        *self = Statistics {
+            routes,
+            databases: self.databases.iter().map(cleared).collect(),
+            ..Statistics::default()
+        };
     }
 }

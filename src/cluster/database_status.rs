@@ -5,22 +5,23 @@
 
 use super::topology::Topology;
 use crate::api::slots::database_slots;
-use crate::api::{DatabaseReport, DatabaseStatus, GroupStatus, SlotSet, WorkerReport, WorkerStatus};
+use crate::api::{DatabaseReport, DatabaseStatus, GroupStatus, Lookups, SlotSet, WorkerReport, WorkerStatus};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Describes database 0, and the databases that have data, requests, settings or tokens. `own_rates` are the requests
-/// per second that no worker reports, by database.
+/// Describes database 0, and the databases that have data, requests, settings or tokens. `own` has the
+/// requests that no worker reports.
 pub fn database_statuses(
     topology: &Topology,
     groups: &[GroupStatus],
     workers: &[WorkerStatus],
-    own_rates: BTreeMap<u8, u64>,
+    own: &WorkerReport,
 ) -> Vec<DatabaseStatus> {
-    let mut rates = own_rates;
+    let mut rates = BTreeMap::<u8, u64>::new();
+    let mut lookups = BTreeMap::<u8, Lookups>::new();
     let mut full = BTreeSet::<u8>::new();
     let mut busy = BTreeSet::<u8>::new();
     let mut time_percents = BTreeMap::<u8, u8>::new();
-    for report in workers.iter().filter_map(WorkerStatus::live_report) {
+    for report in workers.iter().filter_map(WorkerStatus::live_report).chain([own]) {
         busy.extend(&report.busy_databases);
         for (number, percent) in &report.time_percents {
             let largest = time_percents.entry(*number).or_default();
@@ -29,6 +30,9 @@ pub fn database_statuses(
         full.extend(&report.full_databases);
         for (number, rate) in &report.request_rates {
             *rates.entry(*number).or_default() += rate;
+        }
+        for (number, counted) in &report.lookups {
+            *lookups.entry(*number).or_default() += *counted;
         }
     }
 
@@ -55,6 +59,7 @@ pub fn database_statuses(
         let requests_per_second = rates.get(&number).copied().unwrap_or(0);
         statuses.push(DatabaseStatus {
             requests_per_second,
+            lookups: lookups.get(&number).copied().unwrap_or_default(),
             time_percent: time_percents.get(&number).copied().unwrap_or(0),
             holds_up_others: busy.contains(&number),
             rejects_writes: full.contains(&number),

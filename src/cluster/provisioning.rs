@@ -59,6 +59,9 @@ pub fn pending_groups(topology: &Topology, reports: &Reports, number: u8) -> Vec
 /// Returns whether a database has yet to settle where its settings put it.
 pub fn is_moving(topology: &Topology, number: u8) -> bool {
     let settings = topology.settings_of(number);
+    if let Some(parent) = settings.policy.parent {
+        return topology.slots.owners_of(number) != topology.slots.owners_of(parent.database);
+    }
     if settings.pinned_to.is_none() && settings.policy.layout != Layout::Whole {
         return false;
     }
@@ -90,7 +93,11 @@ pub fn next_commands(topology: &Topology, reports: &Reports) -> Vec<DatabaseComm
             part(reports, group, number)
                 .is_some_and(|part| part.revision == revision && part.keys == 0 && part.bytes == 0)
         };
-        if !is_migrating(topology, number) && topology.slots.owners_of(number).into_iter().all(is_empty) {
+        let has_sub_databases = topology.family_of(number).len() > 1;
+        if !has_sub_databases
+            && !is_migrating(topology, number)
+            && topology.slots.owners_of(number).into_iter().all(is_empty)
+        {
             commands.push(DatabaseCommand::FinishDrop { number, revision });
         }
     }

@@ -4,7 +4,7 @@ use super::installed::InstalledCluster;
 use super::redis_url::RedisUrl;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
-use crate::api::{check_name, find_database};
+use crate::api::{check_database_name, database_of_token, find_database};
 use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -203,15 +203,23 @@ impl ClientArgs {
     pub fn connect_to(&self, database: &DatabaseArgs) -> Result<Client> {
         let client = self.connect()?;
         match &database.db {
-            Some(text) => client.database(client.cached_view().find_database(text)?),
+            Some(text) => client.database(client.find_database(text)?),
             None => Ok(client),
         }
     }
 
-    /// Returns the number of a `database` that has passed [`parse_database`]. Only a name needs the cluster.
+    /// Returns the number in the cluster of a `database` that has passed [`parse_database`].
     pub fn find_database(&self, database: Option<&str>) -> Result<Option<u8>> {
-        let find = |text: &str| text.parse().or_else(|_| self.connect()?.cached_view().find_database(text));
-        database.map(find).transpose()
+        let Some(text) = database else { return Ok(None) };
+        let token = match RedisUrl::find(&self.master)? {
+            Some(url) if url.token.is_some() => url.token,
+            _ => self.token.read_token()?,
+        };
+        // A dry run must not need the cluster.
+        match text.parse() {
+            Ok(number) if token.as_deref().and_then(database_of_token).is_none() => Ok(Some(number)),
+            _ => self.connect()?.find_database(text).map(Some),
+        }
     }
 
     /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands
@@ -443,7 +451,7 @@ fn parse_command_timeout(text: &str) -> Result<Duration, String> {
 
 /// Checks that `text` is the number of a database, or could be the name of one.
 pub fn parse_database(text: &str) -> Result<String> {
-    if check_name(text).is_err() {
+    if check_database_name(text).is_err() {
         find_database(&BTreeMap::new(), text)?;
     }
     Ok(text.to_owned())

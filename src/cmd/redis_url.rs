@@ -5,7 +5,7 @@ use crate::client::{hide_credentials, parse_address};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 
-/// `redis://[USER:TOKEN@]HOST[:PORT][/NUMBER]`, or `rediss://` with TLS. The user is ignored.
+/// `redis://[USER:TOKEN@]HOST[:PORT][/0]`, or `rediss://` with TLS. The user is ignored.
 pub struct RedisUrl {
     /// `host:port`.
     pub address: String,
@@ -51,8 +51,7 @@ impl RedisUrl {
         let token = String::from_utf8(token).map_err(|_| invalid())?;
 
         // A command must not silently work on another database than the URL names.
-        let database = database_of_token(&token).unwrap_or(0);
-        if !path.is_empty() && path != database.to_string() {
+        if !path.is_empty() && path != "0" {
             return Err(invalid().hint("omit the path, and select the database with --db"));
         }
         Ok(RedisUrl { address, token: Some(token).filter(|token| !token.is_empty()), has_tls })

@@ -65,6 +65,7 @@ pools! {
     /// Each has a thread, a snapshot and about 20 MiB of buffers.
     RDB_DOWNLOADS: Fixed(2), "downloads of RDB files";
     REPORTS: Items(4), "reports on the activity of the cluster";
+    SETTINGS: Fixed(2), "changes of notify-keyspace-events";
 }
 
 #[cfg(test)]

@@ -158,6 +158,9 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             );
             let rates = node.activity.samples.request_rates();
             *node.shared.request_rates.lock() = rates;
+            let databases = node.activity.statistics.lock().databases(&node.view());
+            *node.shared.lookups.lock() =
+                databases.into_iter().map(|(number, stats)| (number, stats.lookups)).collect();
             if let Some(master) = node.roles.master()
                 && master.check_started().is_ok()
                 && node.activity.sizes.is_due()

@@ -5,17 +5,21 @@
 //! may have missed a change, and keeps doing so for as long as it may be missing some. Subscribers that may have
 //! missed a notification are disconnected.
 //!
-//! Tokens for one database have a notifier that follows only its groups. All other tokens share the *general* one, which
+//! The tokens of a database have a notifier that follows only its groups, and that keeps those of its sub-databases running.
+//! All other tokens share the *general* one, which
 //! cannot start while any group is down. Until it can, their subscribers are served by the notifiers of the databases that
 //! their channels name.
 
+use super::tracking::Tracking;
 use super::{Push, Watcher};
-use crate::access::Caller;
+use crate::access::{Caller, Databases};
 use crate::api::slots::split_database;
+use crate::api::{Parent, sub_databases};
 use crate::clock::{self, Instant};
 use crate::error::Result;
 use crate::kv::changes::{Event, EventKind};
-use crate::kv::{Message, NotifyFlags};
+use crate::kv::{Message, Notification, NotifyFlags};
+use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -71,17 +75,18 @@ impl Drop for Interest {
     }
 }
 
-/// Returns the database of `caller` if it has only one.
-pub(super) fn sole_database(caller: &Caller) -> Option<u8> {
-    let mut databases = caller.databases().iter();
-    let first = databases.next();
-    if databases.next().is_none() { first } else { None }
+/// Keeps the notifiers of the sub-databases running while that of their parent follows the feed.
+#[derive(Default)]
+struct SubNotifiers {
+    /// The version of the view that they are from.
+    version: (u64, u64),
+    _interests: Vec<Interest>,
 }
 
 impl Notifier {
     /// Waits until the notifier has delivered all earlier changes, and so will deliver exactly the later ones. Gives up
     /// if a group is unavailable.
-    pub(super) async fn catch_up(&self) {
+    async fn catch_up(&self) {
         let (sender, passed) = oneshot::channel();
         {
             let mut state = self.state.lock();
@@ -120,16 +125,68 @@ impl Push {
         Arc::clone(self.notifiers.lock().entry(database).or_insert_with(create))
     }
 
-    /// Calls [`Notifier::catch_up`] on all notifiers.
-    pub(super) async fn await_notifiers(&self) {
-        let notifiers: Vec<_> = self.notifiers.lock().values().cloned().collect();
-        futures_util::future::join_all(notifiers.iter().map(|notifier| notifier.catch_up())).await;
+    /// Calls [`Notifier::catch_up`] on the notifier of `database`, and then on those that it has started.
+    pub(super) async fn catch_up(&self, database: Option<u8>) {
+        self.notifier(database).catch_up().await;
+        join_all(self.sub_notifiers(database).iter().map(|notifier| notifier.catch_up())).await;
     }
 
-    /// Returns whether `notifier` delivers notifications to the subscribers of `caller`.
-    fn is_served_by(&self, caller: &Caller, notifier: &Notifier) -> bool {
-        let database = sole_database(caller);
-        database == notifier.database || database.is_none() && !self.notifier(None).is_following()
+    /// Calls [`Push::catch_up`] on all notifiers.
+    pub(super) async fn await_notifiers(&self) {
+        let databases: Vec<_> = self.notifiers.lock().keys().copied().collect();
+        join_all(databases.into_iter().map(|database| self.catch_up(database))).await;
+    }
+
+    fn sub_notifiers(&self, database: Option<u8>) -> Vec<Arc<Notifier>> {
+        let Some(database) = database else { return Vec::new() };
+        sub_databases(&self.host.view().databases, database)
+            .map(|(sub, _)| self.notifier(Some(sub)))
+            .collect()
+    }
+
+    fn keep_sub_notifiers(self: &Arc<Self>, notifier: &Notifier, kept: &mut SubNotifiers) {
+        let version = self.host.view().version();
+        if kept.version != version {
+            let notifiers = self.sub_notifiers(notifier.database);
+            let interests = notifiers.iter().map(|sub| self.register_interest(sub, Purpose::Tracking));
+            *kept = SubNotifiers { version, _interests: interests.collect() };
+        }
+    }
+
+    /// Returns the database whose tokens `notifier` serves, and the number that they see. The general one serves none.
+    fn application_of(&self, notifier: &Notifier) -> Option<Parent> {
+        let database = notifier.database?;
+        Some(self.host.view().policy(database).parent.unwrap_or(Parent { database, number: 0 }))
+    }
+
+    /// Returns the clients whose caches `notifier` invalidates.
+    fn trackers_of(&self, notifier: &Notifier) -> Arc<Tracking> {
+        self.tracking(self.application_of(notifier).map(|application| application.database))
+    }
+
+    /// Returns the events that `notifier` delivers to the subscribers without the token of a database.
+    fn shared_flags(&self, notifier: &Notifier) -> NotifyFlags {
+        let serves_them = notifier.database.is_none() || !self.notifier(None).is_following();
+        if serves_them { NotifyFlags(self.host.view().notify_flags) } else { NotifyFlags::default() }
+    }
+
+    /// Returns the events that `notifier` delivers to the tokens of its application.
+    fn own_flags(&self, notifier: &Notifier) -> NotifyFlags {
+        let policy =
+            self.application_of(notifier).map(|application| self.host.view().policy(application.database));
+        NotifyFlags(policy.unwrap_or_default().notify_flags)
+    }
+
+    /// Disconnects the subscribers that may have missed a notification from `notifier`.
+    fn disconnect_listeners(&self, notifier: &Notifier) {
+        if self.shared_flags(notifier).has_channels() {
+            self.pubsub.disconnect_listeners(&Caller::has_all_databases);
+        }
+        if let Some(application) = self.application_of(notifier)
+            && self.own_flags(notifier).has_channels()
+        {
+            self.pubsub.disconnect_listeners(&|caller| caller.own_database() == Some(application.database));
+        }
     }
 
     /// Starts the notifier on this thread if necessary.
@@ -146,37 +203,38 @@ impl Push {
         Interest(Arc::clone(notifier), purpose)
     }
 
-    fn notify_flags(&self) -> NotifyFlags {
-        NotifyFlags(self.host.view().notify_flags)
-    }
-
     fn needs_feed(&self, notifier: &Notifier) -> bool {
         let [notifications, tracking] = notifier.state.lock().interests;
-        tracking > 0 || notifications > 0 && self.notify_flags().has_channels()
+        let has_channels =
+            || self.own_flags(notifier).has_channels() || self.shared_flags(notifier).has_channels();
+        tracking > 0 || notifications > 0 && has_channels()
     }
 
     async fn run_notifier(self: Arc<Self>, notifier: Arc<Notifier>) {
         let notifier = &*notifier;
         let mut has_gap = false;
+        let mut sub_notifiers = SubNotifiers::default();
         while !notifier.retire() && !self.host.is_stopping() {
             let barriers = notifier.take_barriers();
             if !self.needs_feed(notifier) {
                 has_gap = false;
+                sub_notifiers = SubNotifiers::default();
                 drop(barriers);
                 let _ = clock::timeout(TICK, notifier.wake.notified()).await;
                 continue;
             }
+            self.keep_sub_notifiers(notifier, &mut sub_notifiers);
             let started = self.watch_everything(notifier.database, CUT_TIMEOUT).await;
-            self.tracking(notifier.database).flush();
-            if has_gap && started.is_ok() && self.notify_flags().has_channels() {
-                self.pubsub.disconnect_listeners(&|caller| self.is_served_by(caller, notifier));
+            self.trackers_of(notifier).flush();
+            if has_gap && started.is_ok() {
+                self.disconnect_listeners(notifier);
             }
             notifier.is_following.store(started.is_ok(), Ordering::Relaxed);
             has_gap = true;
             drop(barriers);
             match started {
                 Ok(watcher) => {
-                    if let Err(error) = self.follow(notifier, watcher).await {
+                    if let Err(error) = self.follow(notifier, watcher, &mut sub_notifiers).await {
                         log::debug!("the watch for Redis clients starts over: {error}");
                     }
                     notifier.is_following.store(false, Ordering::Relaxed);
@@ -187,7 +245,12 @@ impl Push {
     }
 
     /// Delivers events until the feed is no longer needed, or must be started over.
-    async fn follow(&self, notifier: &Notifier, mut watcher: Watcher) -> Result<()> {
+    async fn follow(
+        self: &Arc<Self>,
+        notifier: &Notifier,
+        mut watcher: Watcher,
+        sub_notifiers: &mut SubNotifiers,
+    ) -> Result<()> {
         let mut syncing = None;
         let mut must_sync = false;
         let mut flushed_at = Instant::now();
@@ -197,6 +260,7 @@ impl Push {
             let mut events = Vec::new();
             if syncing.is_none() {
                 let barriers = notifier.take_barriers();
+                self.keep_sub_notifiers(notifier, sub_notifiers);
                 // Trying would only hold up the other groups if one is out of reach.
                 if (must_sync || !barriers.is_empty())
                     && watcher.silence() < MAX_SILENCE
@@ -221,7 +285,7 @@ impl Push {
                 notifier.wake.notify_one();
             }
             if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
-                self.tracking(notifier.database).flush();
+                self.trackers_of(notifier).flush();
                 flushed_at = Instant::now();
             }
         }
@@ -229,32 +293,53 @@ impl Push {
     }
 
     async fn deliver_events(&self, notifier: &Notifier, events: &[Event]) {
-        let flags = self.notify_flags();
+        let trackers = self.trackers_of(notifier);
         let mut changes = Vec::new();
-        let mut messages = Vec::new();
-        let is_followed =
-            |key: &[u8]| notifier.database.is_none_or(|database| database == split_database(key).0);
+        let mut notifications = Vec::new();
+        let followed = notifier.database.map_or(Databases::ALL, Databases::only);
         for event in events {
             match &event.kind {
-                EventKind::Change(change) if is_followed(&change.key) => changes.push(&**change),
-                EventKind::Notification { group, notification } if is_followed(&notification.key) => messages
-                    .extend(
-                        notification
-                            .messages(flags)
-                            .map(|message| Message { group: Some(*group), ..message }),
-                    ),
-                EventKind::Cleared => {
-                    self.tracking(notifier.database).invalidate(&std::mem::take(&mut changes)).await;
-                    self.tracking(notifier.database).flush();
+                EventKind::Change(change) if followed.contains(split_database(&change.key).0) => {
+                    changes.push(&**change)
+                }
+                EventKind::Notification { group, notification }
+                    if followed.contains(notification.key.database()) =>
+                {
+                    notifications.push((*group, &**notification));
+                }
+                EventKind::Flushed(databases) if !followed.overlaps(*databases) => {}
+                EventKind::Cleared | EventKind::Flushed(_) => {
+                    trackers.invalidate(&std::mem::take(&mut changes)).await;
+                    trackers.flush();
                 }
                 EventKind::Change(_) | EventKind::Notification { .. } => {}
                 // After a reset, the watcher fails.
                 EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
             }
         }
-        self.tracking(notifier.database).invalidate(&changes).await;
-        if !messages.is_empty() {
-            self.pubsub.notify(&messages, &|caller| self.is_served_by(caller, notifier));
+        trackers.invalidate(&changes).await;
+        if notifications.is_empty() {
+            return;
+        }
+
+        // The two kinds of subscribers have their own settings, and see different numbers.
+        let shared = messages(&notifications, self.shared_flags(notifier), None);
+        self.pubsub.notify(&shared, &Caller::has_all_databases);
+        if let Some(Parent { database, number }) = self.application_of(notifier) {
+            let own = messages(&notifications, self.own_flags(notifier), Some(number));
+            self.pubsub.notify(&own, &|caller| caller.own_database() == Some(database));
         }
     }
+}
+
+/// Returns the messages for `notifications`, each of which has its group. `number` replaces that of their database.
+fn messages(notifications: &[(u32, &Notification)], flags: NotifyFlags, number: Option<u8>) -> Vec<Message> {
+    let mut messages = Vec::new();
+    for (group, notification) in notifications {
+        let number = number.unwrap_or(notification.key.database());
+        messages.extend(
+            notification.messages(flags, number).map(|message| Message { group: Some(*group), ..message }),
+        );
+    }
+    messages
 }

@@ -8,7 +8,8 @@ use super::destination::Contents;
 use super::groups::highest_version;
 use super::gzip;
 use super::volume::{free_bytes, reserve_of_workers};
-use crate::api::slots::{DATABASE_COUNT, database_slots, slot, slots_in};
+use crate::access::Databases;
+use crate::api::slots::{DATABASE_COUNT, database_slots, slot};
 use crate::api::{BackupView, CollectionPage, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -245,8 +246,8 @@ pub struct Backup<'a> {
     pub client: &'a Client,
     /// Only the keys with this prefix are written.
     pub prefix: &'a [u8],
-    /// The database to write, or `None` for all of them.
-    pub database: Option<u8>,
+    /// The databases to write.
+    pub databases: Databases,
     /// Whether the output is compressed with gzip.
     pub compresses: bool,
     /// The name of the destination, for error messages.
@@ -273,7 +274,7 @@ impl Backup<'_> {
             Output { target, can_truncate, compresses: self.compresses, group_start: 0, spool: None };
         let mut to =
             Destination { format, out: BufWriter::with_capacity(1 << 20, output), totals: Totals::default() };
-        let mut missing = slots_in(self.database);
+        let mut missing = self.databases.slots();
         let (group, snapshot) = take_snapshot(self.client, &missing)?;
         self.begin(&snapshot, &mut to).inspect_err(|_| self.client.end_backup(&snapshot))?;
         let mut first = Some((group, snapshot));
@@ -331,7 +332,7 @@ impl Backup<'_> {
         }
         let backoff = Backoff::up_to(RETRY_DELAY).within(UNAVAILABLE_TIMEOUT * 9 / 10);
         let version =
-            backoff.retry(is_transient, || highest_version(self.client, &slots_in(self.database)))?;
+            backoff.retry(is_transient, || highest_version(self.client, &self.databases.slots()))?;
         let slots = self.client.cached_view().slots.clone();
         let databases = ArchivedDatabases { saved: self.client.save_databases()?, contents, version, slots };
         // Without the flush, this would be discarded together with the first group.
@@ -349,7 +350,7 @@ impl Backup<'_> {
     ) -> Result<SlotSet> {
         let bar = (self.progress)(&format!("group {group}"), snapshot.bytes);
         if self.prefix.is_empty() {
-            read_catalogs(self.client, snapshot, &slots_in(self.database), missing, |owner, catalog| {
+            read_catalogs(self.client, snapshot, &self.databases.slots(), missing, |owner, catalog| {
                 to.totals.bytes += catalog.sources().map(|source| source.len() as u64).sum::<u64>();
                 to.format
                     .write_libraries(&mut to.out, owner, catalog)

@@ -37,7 +37,8 @@ pub fn find_mismatch(number: u8, source: &SavedDatabases, target: &SavedDatabase
     if let (Some(token), None) = (foreign, &new.name) {
         return Some(format!("{keys} would be open to the token {} of database {number}", token.name));
     }
-    (new.policy.evict && !old.policy.evict).then(|| format!("{keys} would go into a database that evicts"))
+    (new.policy.evict.is_on() && new.policy.evict != old.policy.evict)
+        .then(|| format!("{keys} would go into a database that evicts"))
 }
 
 /// Returns a warning if `bytes` do not fit into database `number` of the `target`.
@@ -45,7 +46,8 @@ pub fn check_limit(number: u8, bytes: u64, target: &SavedDatabases) -> Option<St
     let settings = target.of(number);
     let limit = settings.policy.max_size.filter(|limit| bytes > *limit)?;
     let label = settings.name.unwrap_or_else(|| number.to_string());
-    let consequence = if settings.policy.evict { "evict keys" } else { "reject the writes of applications" };
+    let consequence =
+        if settings.policy.evict.is_on() { "evict keys" } else { "reject the writes of applications" };
     Some(format!(
         "database {label} may grow to {}, above its limit of {}, and then {consequence}; raise it with `catstore database \
          set {label} --max-size BYTES`",

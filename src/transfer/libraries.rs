@@ -16,6 +16,7 @@ use crate::kv::types::function::{Edit, Update};
 /// Fails if the cluster is unavailable.
 pub fn owner_for(client: &Client, database: Option<u8>) -> Result<LibraryOwner> {
     let Some(database) = database else { return Ok(LibraryOwner::Cluster) };
+    let database = client.cached_view().policy(database).parent.map_or(database, |parent| parent.database);
     let has_tokens = match client.save_databases::<SavedDatabases>() {
         // Only an admin sees the tokens. A name suggests that `database create` has issued one.
         Err(error) if error.code() == ErrorCode::Forbidden => {

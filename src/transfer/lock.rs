@@ -1,6 +1,6 @@
 //! Holds the [`Lock`] on some databases of a cluster.
 
-use super::loader::{encode, parse_reply};
+use super::loader::encode;
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, database_slot};
 use crate::backoff::Backoff;
@@ -96,10 +96,7 @@ impl<'a> HeldLock<'a> {
             replaces: replaces.cloned(),
         };
         persist(|| send(client, databases, action.clone(), &[]))?;
-        Ok(HeldLock {
-            client,
-            lock: Lock { databases, purpose, claim, cursor: Blob::default(), closer: None },
-        })
+        Ok(HeldLock { client, lock: Lock { databases, purpose, claim, closer: None } })
     }
 
     /// Takes the lock over from itself, so that no request that is still under way can write.
@@ -139,9 +136,7 @@ impl<'a> HeldLock<'a> {
 
     /// Deletes the keys of `databases`. Change the progress before writing to them again.
     pub fn empty(&self, databases: Databases) -> Result<()> {
-        let step = || send(self.client, databases, LockAction::Empty(self.lock.claim.clone()), &[]);
-        while parse_reply::<Vec<bool>>(&persist(step)?)? != [true] {}
-        Ok(())
+        persist(|| send(self.client, databases, LockAction::Empty(self.lock.claim.clone()), &[])).map(drop)
     }
 
     /// Fails if the lock has been lost.

@@ -5,7 +5,7 @@ use super::libraries;
 use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
 use super::overlap::OverlapFinder;
-use crate::access::Databases;
+use crate::access::{Databases, Numbering};
 use crate::api::slots::{DATABASE_COUNT, split_database};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -52,8 +52,10 @@ impl From<DecodeError> for Error {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Selection<'a> {
     pub database: Option<u8>,
-    /// The database that `database` is stored as.
+    /// The database that `database` is stored as. Without a `database`, it gets number 0 of the source.
     pub into: Option<u8>,
+    /// Where each database of the source is stored, unless only one is selected.
+    pub numbering: Numbering,
     /// A glob-style pattern.
     pub pattern: Option<&'a [u8]>,
     /// Whether keys that have expired are included, because later commands may change their TTL.
@@ -84,17 +86,30 @@ impl Selection<'_> {
         !self.keeps_libraries && self.import.is_none() && (self.database.is_none() || is_chosen)
     }
 
-    /// Returns the database that the keys of `database` are stored in, if they are imported.
-    pub fn target(&self, database: u64) -> Option<u64> {
+    /// Returns the databases that can get keys.
+    pub fn targets(&self) -> Databases {
         self.database
-            .is_none_or(|only| database == u64::from(only))
-            .then(|| self.into.map_or(database, u64::from))
+            .map_or(self.numbering.databases(), |database| Databases::only(self.into.unwrap_or(database)))
     }
 
-    /// Returns the number of a [target](Selection::target), or why nothing can be stored there.
-    pub fn check_target(&self, database: u64) -> Result<u8, String> {
-        let Ok(database @ ..DATABASE_COUNT) = u8::try_from(database) else {
-            return Err(format!("only databases 0 to {} exist", DATABASE_COUNT - 1));
+    /// Returns the database that the keys of the source's `number` are stored in, or why they cannot be stored. Returns `None`
+    /// if they are not selected.
+    pub fn target(&self, number: u64) -> Option<Result<u8, String>> {
+        self.database.is_none_or(|only| number == u64::from(only)).then(|| self.check_target(number))
+    }
+
+    fn check_target(&self, number: u64) -> Result<u8, String> {
+        let found = match self.into {
+            Some(into) if self.database.is_some() => Some(into),
+            _ => u8::try_from(number).ok().and_then(|number| self.numbering.database(number)),
+        };
+        let Some(database) = found else {
+            return Err(match self.into {
+                Some(_) => format!(
+                    "there is no sub-database {number}, because the source had no keys there when the import began"
+                ),
+                None => format!("only databases 0 to {} exist", DATABASE_COUNT - 1),
+            });
         };
         if self.locked.is_some_and(|locked| !locked.contains(database)) {
             return Err(format!(
@@ -183,7 +198,7 @@ pub fn import(
                 }
                 _ => {}
             },
-            Some(Record::Key(mut header)) => {
+            Some(Record::Key(header)) => {
                 let matches =
                     header.name.as_deref().is_none_or(|name| matches_pattern(selection.pattern, name));
                 let target = if matches { selection.target(header.database) } else { None };
@@ -191,13 +206,12 @@ pub fn import(
                 let mut liveness = Liveness::new(header.expires_at_ms, now_ms);
                 let mut size = 0;
                 if !liveness.is_expired()
-                    && let Some(database) = target
+                    && let Some(target) = &target
                 {
-                    header.database = database;
                     let copied = copy_value(
                         &mut file,
                         &header,
-                        &selection,
+                        target,
                         &mut liveness,
                         &mut spool,
                         loader.as_deref_mut(),
@@ -215,7 +229,7 @@ pub fn import(
                 }
                 imported.unselected += u64::from(target.is_none());
                 imported.expired += u64::from(target.is_some() && liveness.is_expired());
-                if let Some(Ok(database)) = target.map(|database| selection.check_target(database)) {
+                if let Some(Ok(database)) = target {
                     *imported.sizes.entry(database).or_default() += size;
                 }
             }
@@ -269,7 +283,7 @@ fn describe(database: u64, name: &[u8]) -> String {
 fn copy_value(
     file: &mut FileReader<impl Read>,
     header: &KeyHeader,
-    selection: &Selection<'_>,
+    target: &Result<u8, String>,
     liveness: &mut Liveness,
     spool: &mut SpooledTempFile,
     mut loader: Option<&mut Loader<'_>>,
@@ -277,7 +291,7 @@ fn copy_value(
 ) -> Result<Option<(Vec<u8>, usize)>> {
     let subject = || describe(header.database, header.name.as_deref().unwrap_or(b"..."));
     let mut key = match &header.name {
-        Some(name) => selection.check_target(header.database).and_then(|database| redis_key(database, name)),
+        Some(name) => target.clone().and_then(|database| redis_key(database, name)),
         None => Err("its name is too long".to_owned()),
     };
     let mut size = 0;
@@ -337,7 +351,7 @@ fn copy_value(
 /// The format of an exported file.
 pub struct RdbFile<S> {
     dialect: Dialect,
-    has_one_database: bool,
+    numbering: Numbering,
     /// Whose libraries are written. Redis has only one set.
     owner: LibraryOwner,
     has_libraries: bool,
@@ -351,18 +365,17 @@ pub struct RdbFile<S> {
 }
 
 impl<S: Spool> RdbFile<S> {
-    /// Creates the format of a file with `databases`. A single one gets the number 0, because a default Redis refuses
-    /// numbers from 16 up. `spool` holds one stream at a time.
+    /// Creates the format of a file with the databases and the numbers of `numbering`. `spool` holds one stream at a time.
     pub fn new(
         dialect: Dialect,
-        databases: Databases,
+        numbering: Numbering,
         owner: LibraryOwner,
         spool: S,
         warn: fn(&str),
     ) -> RdbFile<S> {
         RdbFile {
             dialect,
-            has_one_database: databases.iter().count() == 1,
+            numbering,
             owner,
             has_libraries: false,
             omitted: Vec::new(),
@@ -400,7 +413,7 @@ impl<S: Spool> Format for RdbFile<S> {
         if !std::mem::replace(&mut self.is_within_value, !is_last) {
             let value_type = rdb::type_of(info.key_type, has_field_ttls.then_some(self.dialect));
             let (database, name) = split_database(&info.key);
-            let number = if self.has_one_database { 0 } else { database };
+            let number = self.numbering.shown(database);
             writer.begin_key(out, (number, name), value_type, expires_at_ms)?;
             self.encoder.begin(&mut writer.through(out), value_type, length)?;
         }

@@ -7,8 +7,9 @@ use super::libraries;
 use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection};
 use super::overlap::{Overlap, OverlapFinder};
+use crate::access::Numbering;
 use crate::api::SlotSet;
-use crate::api::slots::{slot, slots_in, split_database, stored_key};
+use crate::api::slots::{slot, split_database, stored_key};
 use crate::clock::wall_clock_ms;
 use crate::encoding::text;
 use crate::error::{Error, Result};
@@ -52,8 +53,10 @@ pub struct RestoreOptions<'a> {
     pub group: Option<(u32, SlotSet)>,
     /// Selects one database, or all of them.
     pub database: Option<u8>,
-    /// The database that `database` is restored as.
-    pub into_database: Option<u8>,
+    /// The numbering of `database` and of the sub-databases that are selected with it.
+    pub numbering: Numbering,
+    /// The databases that those are restored as.
+    pub into_databases: Option<Numbering>,
     /// Prepended to every selected key, within its database.
     pub into: &'a [u8],
     /// Whether a key that exists under its new name is kept.
@@ -72,7 +75,7 @@ impl RestoreOptions<'_> {
 
     /// Returns the slots of the backup that may have selected keys.
     pub fn slots(&self) -> SlotSet {
-        let slots = slots_in(self.database);
+        let slots = self.numbering.databases().slots();
         match &self.group {
             Some((_, owned)) => slots.intersection(owned),
             None => slots,
@@ -83,7 +86,7 @@ impl RestoreOptions<'_> {
         let (database, name) = split_database(key);
         let has_name = if self.is_exact { name == self.prefix } else { name.starts_with(self.prefix) };
         has_name
-            && self.database.is_none_or(|only| only == database)
+            && self.numbering.number(database).is_some()
             && self.group.as_ref().is_none_or(|(_, slots)| slots.contains(slot(key)))
     }
 
@@ -96,16 +99,25 @@ impl RestoreOptions<'_> {
             && self.into.is_empty()
     }
 
+    /// Returns the database that a selected `database` is restored as. A sub-database that has yet to be created counts as
+    /// its parent.
+    pub fn target(&self, database: u8) -> u8 {
+        let Some(into) = self.into_databases else { return database };
+        into.database(self.numbering.shown(database)).or(into.database(0)).unwrap_or(database)
+    }
+
+    /// Returns the database that `database` is restored as, if that is another.
+    pub fn into_database(&self) -> Option<u8> {
+        self.into_databases?.database(0)
+    }
+
     /// Gives a key the name under which it is restored.
     fn rename(&self, info: KeyInfo) -> KeyInfo {
-        if self.into_database.is_none() && self.into.is_empty() {
+        if self.into_databases.is_none() && self.into.is_empty() {
             return info;
         }
         let (database, name) = split_database(&info.key);
-        KeyInfo {
-            key: stored_key(self.into_database.unwrap_or(database), &[self.into, name].concat()),
-            ..info
-        }
+        KeyInfo { key: stored_key(self.target(database), &[self.into, name].concat()), ..info }
     }
 
     /// Describes the restore for the audit log. The prefixes come last, because a long text is cut off.
@@ -113,7 +125,7 @@ impl RestoreOptions<'_> {
         let mut purpose = format!("restore from a {source}");
         purpose.extend(self.if_absent.then_some(" --if-absent"));
         purpose.extend(self.database.map(|database| format!(" --db {database}")));
-        purpose.extend(self.into_database.map(|database| format!(" --into-db {database}")));
+        purpose.extend(self.into_database().map(|database| format!(" --into-db {database}")));
         purpose.extend(self.group.as_ref().map(|(group, _)| format!(" --group {group}")));
         let selector = if self.is_exact { "key" } else { "prefix" };
         for (option, prefix) in [(selector, self.prefix), ("into", self.into)] {
@@ -225,7 +237,7 @@ impl<'a> Sink<'a> {
             return Ok(());
         }
         counts.selected += 1;
-        let owner = self.options.into_database.map_or(owner, LibraryOwner::Database);
+        let owner = self.options.into_database().map_or(owner, LibraryOwner::Database);
         let edit = |policy| Edit::Restore { payload: dump.into(), policy };
         match &mut self.action {
             Action::Count => {}

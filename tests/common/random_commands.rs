@@ -220,6 +220,7 @@ const SCRIPT_COMMANDS: &[&str] = &[
     "SCRIPT FLUSH|LOAD+return(1)|LOAD+return(2)|EXISTS+$digest+x",
     "EVALSHA|EVALSHA_RO $digest 0",
     "EVAL $script 0 DBSIZE|SCAN+0+MATCH+k0+COUNT+1000",
+    "EVAL redis.call('select',ARGV[1])return(redis.call(ARGV[2],KEYS[1])) 1 $key $db GET|INCR|DEL",
     "FUNCTION LOAD ?REPLACE|x $library",
     "FUNCTION LOAD REPLACE $library ; FCALL|FCALL_RO run|RUN|read 0 GET|INCR|DEL|NOSUCHCOMMAND|FCALL $key",
     "FCALL|FCALL_RO echo|missing 0|1 $key ?$value",
@@ -299,7 +300,11 @@ pub const SUBSCRIBER_COMMANDS: &[&str] = &[
 pub const CONTROL_COMMANDS: &[&str] = &["UNWATCH|EXEC|DISCARD"];
 pub const WATCH_COMMANDS: &[&str] = &["WATCH $key ?$key"];
 pub const BEGIN_COMMANDS: &[&str] = &["MULTI"];
-pub const FLUSH_COMMANDS: &[&str] = &["FLUSHDB|FLUSHALL ?SYNC|ASYNC"];
+pub const FLUSH_COMMANDS: &[&str] = &[
+    "FLUSHDB|FLUSHALL ?SYNC|ASYNC",
+    "MULTI ; SET $key 1 ; MOVE $key $db ; FLUSHDB|FLUSHALL ; INCR $key ; RPUSH $list 1 ; EXEC",
+    "EVAL redis.call('set',KEYS[1],1)redis.call(ARGV[1])return(redis.call('incr',KEYS[2])) 2 $key $key FLUSHDB|FLUSHALL",
+];
 pub const KEYS: [&str; 6] = ["k0", "k1", "k2", "k3", "{t}4", "{t}5"];
 pub const HASH_KEYS: [&str; 3] = ["h0", "{t}h1", "{t}h2"];
 pub const SET_KEYS: [&str; 3] = ["s0", "{t}s1", "{t}s2"];

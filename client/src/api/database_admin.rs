@@ -2,7 +2,8 @@
 
 use super::slots::DATABASE_COUNT;
 use super::{
-    ClusterView, DatabasePolicy, DatabaseSettings, DatabaseStatus, Layout, MigrationStatus, TokenSecret,
+    ClusterView, DatabasePolicy, DatabaseSettings, DatabaseStatus, Eviction, Layout, MAX_SUB_DATABASE,
+    MigrationStatus, TokenSecret,
 };
 use crate::error::{Error, ErrorCode, Result};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -29,6 +30,40 @@ pub fn check_name(name: &str) -> Result<()> {
     ))
 }
 
+/// Splits the name of a sub-database, such as `shop/1`. Returns `None` for any other text.
+pub fn split_sub_database(name: &str) -> Option<(&str, u8)> {
+    let (parent, digits) = name.split_once('/')?;
+    let number = (1..=MAX_SUB_DATABASE).find(|number| number.to_string() == digits)?;
+    check_name(parent).is_ok().then_some((parent, number))
+}
+
+/// Like [`check_name`], but also accepts the name of a sub-database.
+///
+/// # Errors
+///
+/// [`ErrorCode::BadRequest`], which states the rule.
+pub fn check_database_name(name: &str) -> Result<()> {
+    let Some((parent, _)) = name.split_once('/') else { return check_name(name) };
+    check_name(parent)?;
+    if split_sub_database(name).is_some() {
+        return Ok(());
+    }
+    let detail = format!("a number from 1 to {MAX_SUB_DATABASE} must follow the slash, as in {parent}/1");
+    Err(Error::new(ErrorCode::BadRequest, detail).hint(format!("{parent} itself is number 0 to its tokens")))
+}
+
+/// Returns the sub-databases of `parent`, including those that are being dropped: the number of each in the cluster, and
+/// the number that the tokens select.
+pub fn sub_databases(
+    databases: &BTreeMap<u8, DatabaseSettings>,
+    parent: u8,
+) -> impl Iterator<Item = (u8, u8)> {
+    databases.iter().filter_map(move |(database, settings)| {
+        let found = settings.policy.parent?;
+        (found.database == parent).then_some((*database, found.number))
+    })
+}
+
 /// Returns the number of the database that `text` identifies by its number, or by its name in `databases`.
 ///
 /// # Errors
@@ -38,7 +73,9 @@ pub fn find_database(databases: &BTreeMap<u8, DatabaseSettings>, text: &str) -> 
     if let Ok(number @ ..DATABASE_COUNT) = text.parse() {
         return Ok(number);
     }
-    if check_name(text).is_err() {
+    if text.contains('/') {
+        check_database_name(text)?;
+    } else if check_name(text).is_err() {
         let detail = format!("the database must be a name, or a number from 0 to {}", DATABASE_COUNT - 1);
         return Err(Error::new(ErrorCode::BadRequest, detail));
     }
@@ -58,6 +95,11 @@ impl ClusterView {
     pub fn find_database(&self, text: &str) -> Result<u8> {
         find_database(&self.databases, text)
     }
+
+    /// Returns the policy of a database, or the default.
+    pub fn policy(&self, database: u8) -> DatabasePolicy {
+        self.databases.get(&database).map(|settings| settings.policy).unwrap_or_default()
+    }
 }
 
 impl DatabaseSettings {
@@ -73,15 +115,15 @@ impl DatabaseSettings {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NewDatabase {
-    /// See [`check_name`].
+    /// See [`check_database_name`].
     pub name: String,
     /// The limit on the logical size in bytes.
     pub max_size: Option<u64>,
-    /// Whether keys are evicted at the limit.
-    pub evict: bool,
+    /// Which keys are evicted at the limit.
+    pub evict: Eviction,
     /// The ID of the group to keep it in.
     pub pinned_to: Option<u32>,
-    /// The secret of its first token. By default, it is random.
+    /// The secret of its first token. By default, it is random. A sub-database has no tokens.
     pub secret: Option<TokenSecret>,
 }
 
@@ -91,7 +133,7 @@ impl NewDatabase {
         DatabaseChange {
             name: Some(self.name.clone()),
             max_size: self.max_size.map(Some),
-            evict: self.evict.then_some(true),
+            evict: self.evict.is_on().then_some(self.evict),
             pinned_to: self.pinned_to.map(Some),
             ..DatabaseChange::default()
         }
@@ -109,9 +151,9 @@ pub struct DatabaseChange {
     /// The limit on the logical size in bytes.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub max_size: Option<Option<u64>>,
-    /// Whether keys are evicted at the limit.
+    /// Which keys are evicted at the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub evict: Option<bool>,
+    pub evict: Option<Eviction>,
     /// See [`DatabasePolicy::max_transaction_ms`].
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     pub max_transaction_ms: Option<Option<u64>>,
@@ -221,7 +263,7 @@ pub struct IssuedToken {
     pub token_name: String,
     /// The password for Redis clients, and the bearer token for HTTP.
     pub token: String,
-    /// `redis://default:TOKEN@HOST:PORT/NUMBER`, or `rediss://` with TLS.
+    /// `redis://default:TOKEN@HOST:PORT`, or `rediss://` with TLS.
     pub url: String,
     /// Whether the address in the URL is known to stand for all nodes. Otherwise it is the one that the request was sent to.
     pub is_address_shared: bool,

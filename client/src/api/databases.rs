@@ -15,6 +15,49 @@ pub enum Layout {
     Spread,
 }
 
+/// What happens when a database reaches its size limit. The names are those of `maxmemory-policy` in Redis.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Eviction {
+    /// Writes are rejected.
+    #[default]
+    #[serde(rename = "noeviction")]
+    Off,
+    /// The least recently used keys are deleted.
+    #[serde(rename = "allkeys-lru")]
+    AllKeys,
+    /// The least recently used keys with a TTL are deleted. Without such keys, writes are rejected.
+    #[serde(rename = "volatile-lru")]
+    Volatile,
+}
+
+impl Eviction {
+    /// Returns the name, such as `allkeys-lru`.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Eviction::Off => "noeviction",
+            Eviction::AllKeys => "allkeys-lru",
+            Eviction::Volatile => "volatile-lru",
+        }
+    }
+
+    /// Returns whether keys may be evicted.
+    pub fn is_on(self) -> bool {
+        self != Eviction::Off
+    }
+}
+
+/// Where a sub-database belongs. The tokens of `shop` reach the sub-database `shop/1` as number 1.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Parent {
+    /// The number of the parent in the cluster.
+    pub database: u8,
+    /// The number that the tokens of the parent select, from 1 to [`MAX_SUB_DATABASE`].
+    pub number: u8,
+}
+
+/// The highest number of a sub-database. A Redis with default settings has no higher one.
+pub const MAX_SUB_DATABASE: u8 = 15;
+
 /// The settings of a database that its group enforces. They take effect through the group's log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -23,8 +66,8 @@ pub struct DatabasePolicy {
     pub revision: (u64, u64),
     /// The limit on the logical size in bytes. In database 0, it requires [`Layout::Whole`].
     pub max_size: Option<u64>,
-    /// Whether keys are evicted to stay within `max_size`. Otherwise, writes are rejected at the limit.
-    pub evict: bool,
+    /// Which keys are evicted to stay within `max_size`.
+    pub evict: Eviction,
     /// Lowers `--max-transaction-time` for this database. In milliseconds.
     pub max_transaction_ms: Option<u64>,
     /// How the database is placed.
@@ -33,6 +76,10 @@ pub struct DatabasePolicy {
     pub dropping: bool,
     /// How often a database with this number has been dropped. Its tokens see nothing of other generations.
     pub generation: u32,
+    /// Set in a sub-database. Its tokens, placement, libraries, channels, notifications and time are those of the parent.
+    pub parent: Option<Parent>,
+    /// The `notify-keyspace-events` of its tokens, with one bit for each letter.
+    pub notify_flags: u16,
 }
 
 /// What the operator has set for a database. A database without an entry has the defaults. A dropped one keeps its
@@ -68,6 +115,30 @@ pub struct DatabaseReport {
     pub revision: (u64, u64),
 }
 
+/// How often reading commands have found their key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lookups {
+    /// The key existed.
+    pub hits: u64,
+    /// The key did not exist.
+    pub misses: u64,
+}
+
+impl Lookups {
+    /// Returns the share of hits in percent, or `None` if there was no lookup.
+    pub fn hit_percent(self) -> Option<u64> {
+        (100 * self.hits).checked_div(self.hits + self.misses)
+    }
+}
+
+impl std::ops::AddAssign for Lookups {
+    fn add_assign(&mut self, other: Lookups) {
+        self.hits += other.hits;
+        self.misses += other.misses;
+    }
+}
+
 /// A database, as seen by a master.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -86,6 +157,8 @@ pub struct DatabaseStatus {
     pub evicted_keys: u64,
     /// An estimate from a sample of the last ten seconds. It omits the clients of other separate masters.
     pub requests_per_second: u64,
+    /// The lookups of keys since the nodes have started.
+    pub lookups: Lookups,
     /// The share of its group's time that its writes and its cleanup have taken in the last few seconds, in percent. If it
     /// is spread, this is the largest share.
     pub time_percent: u8,
@@ -107,6 +180,19 @@ impl DatabaseStatus {
                 "database {name} holds up others: it takes {percent}% of its group's time, and wants more"
             )
         })
+    }
+
+    /// Returns whether writes fail at the size limit. A single value that is too large does not count.
+    pub fn refuses_writes(&self) -> bool {
+        let policy = self.settings.policy;
+        let is_beyond_limit = self.bytes.zip(policy.max_size).is_some_and(|(bytes, limit)| bytes > limit);
+        is_beyond_limit && !policy.evict.is_on() || self.rejects_writes && self.is_nearly_full()
+    }
+
+    /// Returns whether it has reached 90% of its size limit.
+    pub fn is_nearly_full(&self) -> bool {
+        let sizes = self.bytes.zip(self.settings.policy.max_size);
+        sizes.is_some_and(|(bytes, limit)| bytes >= limit - limit / 10)
     }
 
     /// Returns how messages and commands refer to the database, such as `shop` or `7`.

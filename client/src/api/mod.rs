@@ -31,9 +31,12 @@ pub use admin::{
 pub use changed_key::{ChangedKey, WatchReset};
 pub use database_admin::{
     DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenList,
-    TokenStatus, check_name, find_database,
+    TokenStatus, check_database_name, check_name, find_database, split_sub_database, sub_databases,
 };
-pub use databases::{DatabasePolicy, DatabaseReport, DatabaseSettings, DatabaseStatus, Layout};
+pub use databases::{
+    DatabasePolicy, DatabaseReport, DatabaseSettings, DatabaseStatus, Eviction, Layout, Lookups,
+    MAX_SUB_DATABASE, Parent,
+};
 pub use deletion::DeletedKeys;
 pub use items::{CollectionPage, Item, KeyType};
 pub use json::{
@@ -55,3 +58,7 @@ pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, database_of_token};
 pub use usage::{LARGEST_KEYS, Usage, UsageEntry, UsagePage, keep_largest};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};
+
+/// With this request header, the token of a database uses the numbers of the cluster, as other tokens do. Without it, its
+/// database is number 0.
+pub const NUMBERS_HEADER: &str = "Catstore-Numbers";

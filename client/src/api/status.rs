@@ -123,6 +123,8 @@ pub struct WorkerReport {
     pub busy_databases: Vec<u8>,
     /// The requests per second of its clients, by database.
     pub request_rates: BTreeMap<u8, u64>,
+    /// The lookups of its clients since it has started, by database.
+    pub lookups: BTreeMap<u8, super::Lookups>,
     /// The epoch of the worker's topology.
     pub epoch: u64,
     /// An earlier data directory that the server has set aside, and that still takes up space.

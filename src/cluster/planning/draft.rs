@@ -1,7 +1,7 @@
 //! The cluster as it will be after the running migrations, and after the moves that have been planned so far.
 
 use super::capacity::{Disk, Room, Size, Volumes};
-use super::{Reports, leader, must_cancel, progress_of};
+use super::{Reports, leader, must_cancel, progress_of, slots_of};
 use crate::api::slots::{DATABASE_COUNT, HASH_SLOT_COUNT};
 use crate::api::{Layout, PlannedMigration, SlotSet};
 use crate::cluster::topology::Topology;
@@ -67,7 +67,7 @@ pub(super) struct Draft<'a> {
     reports: &'a Reports,
     pub(super) groups: BTreeMap<u32, Group<'a>>,
     pub(super) volumes: Volumes<'a>,
-    /// The size of each database, by number.
+    /// The size of each database, by number. A parent includes the sub-databases that move with it.
     sizes: Vec<Size>,
     /// Whether database 0 must be in one group.
     pub(super) is_whole: bool,
@@ -86,7 +86,7 @@ impl<'a> Draft<'a> {
             reports,
             groups: BTreeMap::new(),
             volumes: Volumes::new(staying.flat_map(|(_, group)| &group.disks)),
-            sizes: database_sizes(reports),
+            sizes: family_sizes(topology, database_sizes(reports)),
             is_whole: false,
             required_voters: 0,
             moves: Vec::new(),
@@ -208,11 +208,13 @@ impl<'a> Draft<'a> {
         }
     }
 
-    /// Plans to move `slots`, together with whatever else takes the same way.
+    /// Plans to move `slots` and their sub-databases, together with whatever else takes the same way.
     pub(super) fn add_move(&mut self, from: u32, to: u32, slots: SlotSet) {
         if slots.is_empty() {
             return;
         }
+        let families = slots.databases().flat_map(|database| self.topology.family_of(database));
+        let slots = slots.union(&slots_of(families.collect()).intersection(&self.groups[&from].slots));
         let size = self.size_of(from, &slots);
         self.shift(from, to, &slots, size.on_disk());
         let Size { bytes, keys } = size;
@@ -257,5 +259,19 @@ fn database_sizes(reports: &Reports) -> Vec<Size> {
         }
     }
     sizes[0] = sizes[0].share(HASH_SLOT_COUNT, hash_slots);
+    sizes
+}
+
+/// Adds the size of each sub-database to that of its parent, if they are in the same group.
+fn family_sizes(topology: &Topology, mut sizes: Vec<Size>) -> Vec<Size> {
+    for (database, settings) in &topology.databases {
+        if let Some(parent) = settings.policy.parent
+            && topology.slots.owners_of(*database) == topology.slots.owners_of(parent.database)
+        {
+            let size = std::mem::take(&mut sizes[usize::from(*database)]);
+            let total = &mut sizes[usize::from(parent.database)];
+            *total = total.plus(size);
+        }
+    }
     sizes
 }

@@ -29,10 +29,16 @@ impl Draft<'_> {
         }
     }
 
-    /// Brings `database` into the group that it is pinned to, or database 0 into one group if it must be whole.
+    /// Brings `database` into the group that it is pinned to or that has its parent, or database 0 into one group if it must be whole.
     fn place(&mut self, database: u8) -> Result<(), Refusal> {
         if let Some(group) = self.pin(database) {
             return self.gather(database, group);
+        }
+        // A sub-database is elsewhere only if its number was when it was created.
+        if let Some(parent) = self.topology.settings_of(database).policy.parent {
+            let slots = database_slots(parent.database);
+            let home = self.groups.iter().find(|(_, group)| group.slots.overlaps(&slots)).map(|(id, _)| *id);
+            return home.map_or(Ok(()), |home| self.gather(database, home));
         }
         if database != 0 || !self.is_whole {
             return Ok(());

@@ -5,8 +5,12 @@
 
 use super::databases::DatabaseToken;
 use super::{CommandResult, Topology, TopologyReply, reject};
+use crate::access::DatabaseId;
 use crate::api::slots::DATABASE_COUNT;
-use crate::api::{DatabaseChange, DatabasePolicy, DatabaseSettings, Layout, check_name, find_database};
+use crate::api::{
+    DatabaseChange, DatabasePolicy, DatabaseSettings, Eviction, Layout, Parent, check_database_name,
+    check_name, find_database, split_sub_database, sub_databases,
+};
 use crate::error::{Error, ErrorCode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,6 +27,16 @@ pub enum DatabaseCommand {
         change: DatabaseChange,
         token: DatabaseToken,
     },
+    /// Like `Create`, for a name such as `shop/1`.
+    CreateSubDatabase {
+        number: u8,
+        change: DatabaseChange,
+    },
+    /// Sets `notify-keyspace-events` for the tokens of a database, unless that has been dropped.
+    SetNotifications {
+        database: DatabaseId,
+        flags: u16,
+    },
     Set {
         number: u8,
         change: DatabaseChange,
@@ -32,7 +46,7 @@ pub enum DatabaseCommand {
         number: u8,
         name: String,
     },
-    /// Revokes all tokens, and makes the owners delete all data.
+    /// Revokes all tokens, and makes the owners delete all data, including that of the sub-databases.
     Drop {
         number: u8,
         revision: (u64, u64),
@@ -97,7 +111,15 @@ pub fn check_settings(number: u8, settings: &DatabaseSettings) -> Result<(), Err
     let invalid = |detail: &str, hint: &str| Err(Error::new(ErrorCode::BadRequest, detail).hint(hint));
     let policy = settings.policy;
     if let Some(name) = &settings.name {
-        check_name(name)?;
+        check_database_name(name)?;
+    }
+    if let Some((parent, _)) = settings.name.as_deref().and_then(split_sub_database)
+        && (settings.pinned_to.is_some() || policy.max_transaction_ms.is_some())
+    {
+        return invalid(
+            &format!("a sub-database has the group and the time limit of {parent}"),
+            &format!("change them with `catstore database set {parent}`"),
+        );
     }
     if !(..DATABASE_COUNT).contains(&number) {
         return invalid(&format!("there is no database {number}"), "use a lower number");
@@ -105,7 +127,7 @@ pub fn check_settings(number: u8, settings: &DatabaseSettings) -> Result<(), Err
     if policy.max_size == Some(0) {
         return invalid("the size limit cannot be 0", "to remove it, use --max-size none");
     }
-    if policy.evict && policy.max_size.is_none() {
+    if policy.evict.is_on() && policy.max_size.is_none() {
         return invalid(
             "eviction needs a size limit",
             "set one with --max-size, or turn eviction off with --no-evict",
@@ -145,6 +167,14 @@ impl Topology {
 
     pub fn tokens_of(&self, number: u8) -> impl Iterator<Item = &DatabaseToken> {
         self.tokens.iter().filter(move |token| token.database == number)
+    }
+
+    /// Returns `number`, followed by its sub-databases.
+    pub fn family_of(&self, number: u8) -> Vec<u8> {
+        [number]
+            .into_iter()
+            .chain(sub_databases(&self.databases, number).map(|(database, _)| database))
+            .collect()
     }
 
     /// Returns whether a database has neither settings nor tokens. It may still have keys.
@@ -189,23 +219,52 @@ impl Topology {
                 self.set_database(token.database, change)?;
                 self.add_token(token)?;
             }
-            DatabaseCommand::Set { number, change } => self.set_database(*number, change)?,
+            DatabaseCommand::CreateSubDatabase { number, change } => {
+                if !self.is_unclaimed(*number) && self.settings_of(*number).name != change.name {
+                    return reject(format!("database {number} has just been taken"), "try again");
+                }
+                self.set_database(*number, change)?;
+            }
+            DatabaseCommand::SetNotifications { database, flags } => {
+                let mut settings = self.settings_of(database.number);
+                if settings.policy.generation != database.generation || settings.policy.dropping {
+                    return reject("the database of this token has been dropped", "use another token");
+                }
+                settings.policy.notify_flags = *flags;
+                self.store_settings(database.number, settings)?;
+            }
+            DatabaseCommand::Set { number, change } => {
+                let current = self.settings_of(*number);
+                let is_renamed = change.name.is_some() && change.name != current.name;
+                if is_renamed && current.policy.parent.is_some() {
+                    return reject("a sub-database cannot be renamed", "rename its parent instead");
+                }
+                if is_renamed {
+                    check_name(change.name.as_deref().unwrap_or_default()).map_err(rejection)?;
+                }
+                self.set_database(*number, change)?;
+            }
             DatabaseCommand::AddToken(token) => self.add_token(token)?,
             DatabaseCommand::RevokeToken { number, name } => {
                 self.tokens.retain(|token| token.database != *number || token.name != *name);
             }
             DatabaseCommand::Drop { number, revision } => {
-                let mut settings = self.settings_of(*number);
-                if !settings.policy.dropping {
+                if !self.settings_of(*number).policy.dropping {
                     self.check_revision(*number, *revision)?;
                     self.tokens.retain(|token| token.database != *number);
-                    settings.pinned_to = None;
-                    settings.policy.dropping = true;
-                    self.store_settings(*number, settings)?;
+                    for database in self.family_of(*number) {
+                        let mut settings = self.settings_of(database);
+                        settings.pinned_to = None;
+                        settings.policy.dropping = true;
+                        self.store_settings(database, settings)?;
+                    }
                 }
             }
             DatabaseCommand::FinishDrop { number, revision } => {
                 self.check_revision(*number, *revision)?;
+                if self.family_of(*number).len() > 1 {
+                    return reject("its sub-databases are still being dropped", super::SEE_STATUS);
+                }
                 let generation = self.settings_of(*number).policy.generation.saturating_add(1);
                 let policy = DatabasePolicy { generation, ..DatabasePolicy::default() };
                 self.store_settings(*number, DatabaseSettings { policy, ..DatabaseSettings::default() })?;
@@ -215,8 +274,11 @@ impl Topology {
                 if settings.policy.revision >= *revision {
                     return reject("there is no policy to supersede", super::SEE_STATUS);
                 }
-                settings.policy.evict = false;
-                settings.policy.dropping = false;
+                settings.policy.evict = Eviction::Off;
+                // The drop of a parent cannot end without those of its sub-databases.
+                let parent = settings.policy.parent;
+                settings.policy.dropping =
+                    parent.is_some_and(|parent| self.settings_of(parent.database).policy.dropping);
                 settings.policy.revision = self.revision_after(*revision);
                 self.databases.insert(*number, settings);
             }
@@ -262,6 +324,12 @@ impl Topology {
         if let Some(other) = self.other_with_name(number, &settings) {
             self.check_not_dropping(other)?;
             let name = self.database_label(other);
+            if name.contains('/') {
+                return reject(
+                    format!("database {name} exists already"),
+                    format!("change it with `catstore database set {name}`"),
+                );
+            }
             return reject(
                 format!("database {name} exists already"),
                 format!(
@@ -270,12 +338,44 @@ impl Topology {
             );
         }
         let current = self.settings_of(number);
+        if settings.name != current.name {
+            settings.policy.parent = self.find_parent(settings.name.as_deref())?;
+        }
+        let new_name = settings.name.clone().filter(|name| Some(name) != current.name.as_ref());
         settings.policy.revision = current.policy.revision;
         if settings.name != current.name || settings.policy != current.policy {
             settings.policy.revision = self.revision_after(current.policy.revision);
         }
         self.databases.insert(number, settings);
+
+        // The sub-databases are named after their parent.
+        let Some(name) = new_name else { return Ok(()) };
+        for (database, suffix) in sub_databases(&self.databases, number).collect::<Vec<_>>() {
+            let mut settings = self.settings_of(database);
+            settings.name = Some(format!("{name}/{suffix}"));
+            settings.policy.revision = self.revision_after(settings.policy.revision);
+            self.databases.insert(database, settings);
+        }
         Ok(())
+    }
+
+    /// Returns the parent of a database that gets this name, if it is that of a sub-database.
+    fn find_parent(&self, name: Option<&str>) -> Result<Option<Parent>, TopologyReply> {
+        let Some((parent, number)) = name.and_then(split_sub_database) else { return Ok(None) };
+        let Ok(database) = find_database(&self.databases, parent) else {
+            return reject(
+                format!("there is no database {parent}"),
+                format!("first run `catstore database create {parent}`"),
+            );
+        };
+        if database == 0 {
+            return reject(
+                "database 0 can be spread over the groups, so it cannot have sub-databases",
+                "give the application a database with `catstore database create`",
+            );
+        }
+        self.check_not_dropping(database)?;
+        Ok(Some(Parent { database, number }))
     }
 
     /// Returns the version of the topology, which also exceeds the revisions that a recovery has lost. In a copy of a
@@ -296,6 +396,12 @@ impl Topology {
         check_name(&token.name).map_err(rejection)?;
         self.check_not_dropping(number)?;
         let label = self.database_label(number);
+        if let Some((parent, suffix)) = split_sub_database(&label) {
+            return reject(
+                format!("{label} has no tokens of its own: those of {parent} reach it as number {suffix}"),
+                format!("see `catstore database token {parent}`"),
+            );
+        }
         if self.tokens_of(number).any(|other| other.name == token.name) {
             let detail = format!("database {label} already has a token named {}", token.name);
             return reject(detail, "choose another name, or revoke that token first");
@@ -324,8 +430,14 @@ impl Topology {
             // This cluster may have been started with --no-rebalance.
             self.settings.rebalance &= rebalance;
         }
-        for (&number, settings) in &saved.settings {
+        let mut parents_first: Vec<_> = saved.settings.iter().collect();
+        parents_first.sort_by_key(|(_, settings)| settings.policy.parent.is_some());
+        for (&number, settings) in parents_first {
             let current = self.settings_of(number);
+            // The keys must not reach the tokens of another application.
+            if self.find_parent(settings.name.as_deref()).ok() != Some(settings.policy.parent) {
+                continue;
+            }
             // Until the cluster opens, the operator may decide on another backup of the same application.
             let is_second_attempt =
                 self.settings.awaits_restore && current.name == settings.name && !current.policy.dropping;
@@ -392,7 +504,7 @@ mod tests {
         let change = DatabaseChange {
             name: Some(name.to_owned()),
             max_size: Some(Some(9)),
-            evict: Some(true),
+            evict: Some(Eviction::AllKeys),
             ..DatabaseChange::default()
         };
         DatabaseCommand::Create { change, token: token(number, name) }
@@ -451,7 +563,7 @@ mod tests {
         assert!(!run(topology, &DatabaseCommand::Supersede { number: 16, revision: known }));
         assert!(run(topology, &DatabaseCommand::Supersede { number: 16, revision: (1, 50) }));
         let policy = topology.settings_of(16).policy;
-        assert!(policy.revision > (1, 50) && !policy.evict);
+        assert!(policy.revision > (1, 50) && !policy.evict.is_on());
         assert!(run(topology, &DatabaseCommand::Drop { number: 16, revision: policy.revision }));
         assert!(topology.settings_of(16).policy.revision > policy.revision);
     }

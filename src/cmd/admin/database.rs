@@ -4,8 +4,9 @@ use super::database_table;
 use super::rebalance::find_group;
 use crate::access::Databases;
 use crate::api::{
-    ClusterView, DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus,
-    IssuedToken, Layout, NewDatabase, NewToken, TokenStatus, check_name,
+    ClusterView, DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus, Eviction,
+    IssuedToken, Layout, NewDatabase, NewToken, TokenStatus, check_database_name, check_name,
+    split_sub_database, sub_databases,
 };
 use crate::client::Client;
 use crate::cluster::topology::check_settings;
@@ -50,15 +51,16 @@ pub struct CommonArgs {
 /// Arguments of `catstore database create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// Name of the database, such as that of its application
-    #[arg(value_name = "NAME", value_parser = parse_name)]
+    /// Name of the database, such as that of its application. NAME/1 to NAME/15 are further numbers for the tokens of NAME
+    #[arg(value_name = "NAME", value_parser = parse_database_name)]
     name: String,
     /// Reject writes once the keys and values have this size, such as 10GiB
     #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
     max_size: Option<Limit>,
-    /// At the limit, delete the least recently used keys instead
-    #[arg(long, requires = "max_size")]
-    evict: bool,
+    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    #[arg(long, requires = "max_size", value_name = "POLICY", value_parser = parse_eviction)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
+    evict: Option<Eviction>,
     /// Keep it in this group
     #[arg(long, value_name = "NAME|IDX")]
     group: Option<String>,
@@ -82,9 +84,10 @@ pub struct SetArgs {
     /// Limit the size of its keys and values, or remove the limit
     #[arg(long, value_name = "BYTES|none", value_parser = parse_limit, group = "setting")]
     max_size: Option<Limit>,
-    /// At the limit, delete the least recently used keys
-    #[arg(long, group = "setting")]
-    evict: bool,
+    /// At the limit, delete the least recently used keys: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    #[arg(long, group = "setting", value_name = "POLICY", value_parser = parse_eviction)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
+    evict: Option<Eviction>,
     /// At the limit, reject writes
     #[arg(long, conflicts_with = "evict", group = "setting")]
     no_evict: bool,
@@ -171,6 +174,15 @@ fn parse_time_limit(text: &str) -> Result<Limit, String> {
 
 fn parse_name(text: &str) -> Result<String> {
     check_name(text).map(|()| text.to_owned())
+}
+
+fn parse_database_name(text: &str) -> Result<String> {
+    check_database_name(text).map(|()| text.to_owned())
+}
+
+fn parse_eviction(text: &str) -> Result<Eviction, &'static str> {
+    let found = [Eviction::AllKeys, Eviction::Volatile].into_iter().find(|policy| policy.as_str() == text);
+    found.ok_or("expected allkeys-lru or volatile-lru")
 }
 
 impl Command {
@@ -263,13 +275,24 @@ fn warn_of_unconfirmed(addresses: &[String], consequence: &str) {
 impl CreateArgs {
     fn run(self, client: &Client) -> Result<()> {
         let contact = client.contact_address();
-        let issued = client.create_database(&NewDatabase {
+        let database = NewDatabase {
             name: self.name,
             max_size: self.max_size.and_then(|limit| limit.0),
-            evict: self.evict,
+            evict: self.evict.unwrap_or_default(),
             pinned_to: self.group.as_deref().map(|group| find_group(client, group)).transpose()?,
             secret: None,
-        })?;
+        };
+        if let Some((parent, number)) = split_sub_database(&database.name) {
+            let mut progress = client.create_sub_database(&database)?;
+            warn_of_unconfirmed(&progress.unconfirmed, &format!("refuse SELECT {number}"));
+            if progress.is_moving && !self.no_wait {
+                progress = wait_until_settled(client, progress.database.number)?;
+            }
+            let line =
+                format!("created {}: the tokens of {parent} reach it as database {number}\n", database.name);
+            return self.common.print(&progress, &line);
+        }
+        let issued = client.create_database(&database)?;
         let number = issued.number;
         self.common.print_token(client, contact, issued)?;
         if self.group.is_some() && !self.no_wait {
@@ -286,7 +309,7 @@ impl SetArgs {
         let change = DatabaseChange {
             name: self.name,
             max_size: self.max_size.map(|limit| limit.0),
-            evict: (self.evict || self.no_evict).then_some(self.evict),
+            evict: self.evict.or(self.no_evict.then_some(Eviction::Off)),
             max_transaction_ms: self.max_transaction_time.map(|limit| limit.0),
             pinned_to: (group.is_some() || self.unpin).then_some(group),
             temporary_pin: false,
@@ -330,18 +353,22 @@ fn describe_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Vec
     let new = settings.policy;
     let mut lines = Vec::new();
     if let Some(limit) = new.max_size
-        && (old.max_size.is_none_or(|before| limit < before) || new.evict && !old.evict)
+        && (old.max_size.is_none_or(|before| limit < before) || new.evict.is_on() && new.evict != old.evict)
     {
         let excess = database.bytes.unwrap_or(0).saturating_sub(limit);
         let limit = text::format_bytes(limit);
         lines.push(describe_contents(database));
         lines.push(match (new.evict, excess) {
-            (true, 0) => format!("at {limit}, any key may be deleted, even one without a TTL"),
-            (true, _) => {
+            (Eviction::AllKeys, 0) => format!("at {limit}, any key may be deleted, even one without a TTL"),
+            (Eviction::AllKeys, _) => {
                 format!("{} will be deleted now, and any key may be later", text::format_bytes(excess))
             }
-            (false, 0) => format!("at {limit}, writes will fail with OOM"),
-            (false, _) => {
+            (Eviction::Volatile, 0) => format!("at {limit}, any key with a TTL may be deleted"),
+            (Eviction::Volatile, _) => {
+                format!("{} of keys with a TTL will be deleted now", text::format_bytes(excess))
+            }
+            (Eviction::Off, 0) => format!("at {limit}, writes will fail with OOM"),
+            (Eviction::Off, _) => {
                 format!("writes will fail with OOM until {} are deleted", text::format_bytes(excess))
             }
         });
@@ -435,15 +462,26 @@ impl DropArgs {
         let label = database.label();
         let mut unconfirmed = Vec::new();
         if !database.settings.policy.dropping {
+            let mut family = vec![database.clone()];
+            for (sub, _) in sub_databases(&client.cached_view().databases, number) {
+                family.push(client.describe_database(&sub.to_string())?.database);
+            }
             let locks = lock::describe(client, Databases::only(number))?.held;
-            if let Some(lock) = locks.iter().find(|lock| lock.databases.contains(number)) {
+            if let Some(lock) =
+                locks.iter().find(|lock| family.iter().any(|part| lock.databases.contains(part.number)))
+            {
                 return Err(lock.error());
             }
             if !self.yes {
-                output::eprint_line(describe_contents(&database));
+                for part in &family {
+                    output::eprint_line(describe_contents(part));
+                }
+                let labels: Vec<String> = family.iter().map(DatabaseStatus::label).collect();
+                let tokens =
+                    if database.settings.policy.parent.is_none() { ", and revoke its tokens" } else { "" };
                 output::confirm(
                     "database drop",
-                    &format!("Delete every key of {label}, and revoke its tokens?"),
+                    &format!("Delete every key of {}{tokens}?", labels.join(" and ")),
                 )?;
             }
             unconfirmed = client.drop_database(number, database.settings.policy.revision)?.unconfirmed;

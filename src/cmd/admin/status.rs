@@ -29,8 +29,6 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How often `--wait` repeats the check, and how often it says what it is waiting for.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// The share of its limit from which a database is mentioned, as in the alert rules.
-const NEARLY_FULL_PERCENT: u64 = 90;
 /// The number of databases in the table, and in the note on a full disk.
 const MAX_DATABASE_ROWS: usize = 20;
 const MAX_NAMED_DATABASES: usize = 3;
@@ -210,6 +208,9 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
 /// limit does not count, because one application must not hold up a rolling upgrade.
 fn refusals(status: &MasterStatus) -> Vec<String> {
     let mut refusals = Vec::from_iter(cross_slot_note(status));
+    for database in status.databases.iter().filter(|database| database.refuses_writes()) {
+        refusals.push(format!("database {} is rejecting writes at its limit", database.label()));
+    }
     for worker in status.workers.iter().filter(|worker| worker.entry.removal_reason.is_none()) {
         let report = worker.live_report();
         refusals.extend(report.iter().flat_map(|report| report.locks.clone()));
@@ -544,9 +545,9 @@ fn limit_note(database: &DatabaseStatus) -> Option<String> {
     let policy = database.settings.policy;
     let limit = policy.max_size?;
     let percent = 100 * database.bytes? / limit.max(1);
-    let state = if database.rejects_writes {
+    let state = if database.refuses_writes() {
         "is rejecting writes at".to_owned()
-    } else if percent >= NEARLY_FULL_PERCENT && !policy.evict {
+    } else if database.is_nearly_full() && !policy.evict.is_on() {
         format!("is at {percent}% of")
     } else {
         return None;
@@ -872,6 +873,7 @@ fn group_label(status: &GroupStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::Eviction;
     use crate::api::RaftRole;
     use crate::api::SnapshotProgress;
 
@@ -966,8 +968,9 @@ mod tests {
         status.groups[0].state = GroupState::Healthy;
         assert_eq!(code(&status), Ok(()));
         assert_eq!(code(&MasterStatus { awaits_restore: true, ..status.clone() }), Err(ErrorCode::Starting));
-        let databases = vec![DatabaseStatus { rejects_writes: true, ..DatabaseStatus::default() }];
-        assert_eq!(code(&MasterStatus { databases, ..status.clone() }), Ok(()));
+        let mut full = DatabaseStatus { bytes: Some(101), ..DatabaseStatus::default() };
+        full.settings.policy.max_size = Some(100);
+        assert_eq!(code(&MasterStatus { databases: vec![full], ..status.clone() }), Err(ErrorCode::Degraded));
         let mut locked = status.clone();
         locked.workers[0].report.as_mut().unwrap().locks.push("database 0 is locked".into());
         assert_eq!(code(&locked), Err(ErrorCode::Degraded));
@@ -1026,7 +1029,9 @@ mod tests {
         let mut status = status();
         status.databases.push(DatabaseStatus::default());
         assert_eq!(databases(&status), "");
-        for (number, name, bytes, evict) in [(16, "shop", 95, false), (17, "pages", 100, true)] {
+        for (number, name, bytes, evict) in
+            [(16, "shop", 95, Eviction::Off), (17, "pages", 100, Eviction::AllKeys)]
+        {
             let mut database = DatabaseStatus { number, bytes: Some(bytes), ..DatabaseStatus::default() };
             database.settings.name = Some(name.into());
             database.settings.policy.max_size = Some(100);

@@ -2,7 +2,7 @@
 //! a queue and a cache. The servers are child processes that exit with the demo, and one that the user kills is started
 //! again.
 
-use crate::api::{MasterStatus, NewDatabase, WorkerReport};
+use crate::api::{Eviction, MasterStatus, NewDatabase, WorkerReport};
 use crate::backoff::Backoff;
 use crate::client::{Client, PutOptions};
 use crate::cmd::admin::status;
@@ -158,10 +158,10 @@ fn create_databases(client: &Client, port: u16) -> Result<Client> {
         client.create_database(&database).map(|created| created.number)
     };
     for (name, max_size, script) in [("shop", Some(SHOP_LIMIT), SHOP_SCRIPT), ("jobs", None, JOBS_SCRIPT)] {
-        let number = create(name, max_size, false)?.to_string();
+        let number = create(name, max_size, Eviction::Off)?.to_string();
         run_commands(port, &[vec!["SELECT", &number], vec!["EVAL", script, "0"]])?;
     }
-    let cache = client.database(create("cache", Some(CACHE_LIMIT), true)?)?;
+    let cache = client.database(create("cache", Some(CACHE_LIMIT), Eviction::AllKeys)?)?;
     for number in 0..CACHED_PICTURES {
         cache_picture(&cache, number)?;
     }

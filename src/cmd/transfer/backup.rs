@@ -1,5 +1,6 @@
 //! `catstore backup` writes all keys to an archive or follows them into a repository, and `catstore export` to an RDB file.
 
+use super::destination::family;
 use crate::access::Databases;
 use crate::cmd::keys::get;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
@@ -60,7 +61,7 @@ pub struct ExportArgs {
     /// RDB file to write; an existing file is replaced atomically. Use `-` for standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
-    /// Export only this database, which is number 0 in the file [default: all of them]
+    /// Export only this database, which is number 0 in the file, and its sub-databases [default: all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
     /// Write the format of Valkey 9, which stores the TTLs of hash fields differently from Redis
@@ -86,7 +87,12 @@ impl Args {
         }
         let extension = self.file.as_deref().and_then(Path::extension).unwrap_or_default();
         let compresses = ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known));
-        let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), database: None, compresses };
+        let keys = Keys {
+            client: &self.client,
+            prefix: arg_bytes(&self.prefix),
+            databases: Databases::ALL,
+            compresses,
+        };
         keys.save(Archive::default(), self.file.as_deref())
     }
 
@@ -127,12 +133,14 @@ impl ExportArgs {
     pub fn run(self) -> Result<()> {
         let database = self.client.find_database(self.db.as_deref())?;
         let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
-        let databases = database.map_or(Databases::ALL, Databases::only);
-        let owner = owner_for(&self.client.connect_patiently()?, database)?;
+        let client = self.client.connect_patiently()?;
+        let numbering = database.map(|database| family(&client, database)).unwrap_or_default();
+        let owner = owner_for(&client, database)?;
         let warn = |line: &str| output::eprint_line(format!("warning: {line}"));
         let format =
-            RdbFile::new(dialect, databases, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES), warn);
-        Keys { client: &self.client, prefix: &[], database, compresses: false }.save(format, Some(&self.file))
+            RdbFile::new(dialect, numbering, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES), warn);
+        Keys { client: &self.client, prefix: &[], databases: numbering.databases(), compresses: false }
+            .save(format, Some(&self.file))
     }
 }
 
@@ -140,7 +148,7 @@ impl ExportArgs {
 struct Keys<'a> {
     client: &'a ClientArgs,
     prefix: &'a [u8],
-    database: Option<u8>,
+    databases: Databases,
     compresses: bool,
 }
 
@@ -176,7 +184,7 @@ impl Keys<'_> {
         let backup = Backup {
             client,
             prefix: self.prefix,
-            database: self.database,
+            databases: self.databases,
             compresses: self.compresses,
             name,
             progress: progress::bytes_bar,

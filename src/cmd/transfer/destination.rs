@@ -3,8 +3,10 @@
 //! Both first collect their *concerns*: sentences that say what would be lost or endangered. If there are any, the operator is
 //! asked once, before anything is changed.
 
-use crate::access::Databases;
-use crate::api::{DatabaseChange, DatabaseStatus, Layout};
+use crate::access::{Databases, Numbering};
+use crate::api::{
+    DatabaseChange, DatabaseStatus, Layout, MAX_SUB_DATABASE, NewDatabase, split_sub_database, sub_databases,
+};
 use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::cmd::admin::database::wait_until_settled;
@@ -57,6 +59,38 @@ impl Operator {
     pub fn consent(&self, overlap: &Overlap) -> Consent {
         Consent { keys: self.yes || overlap.has_keys(), libraries: self.yes || overlap.has_libraries() }
     }
+}
+
+/// Returns the numbering of `parent` and its sub-databases.
+pub fn family(client: &Client, parent: u8) -> Numbering {
+    Numbering::of(parent, sub_databases(&client.cached_view().databases, parent))
+}
+
+/// Creates the sub-databases of `parent` with those of the `numbers` that it lacks. Returns its numbering.
+pub fn complete_family(client: &Client, parent: u8, numbers: &[u8]) -> Result<Numbering> {
+    let label = client.cached_view().database_label(parent);
+    let existing = family(client, parent);
+    let missing: Vec<u8> =
+        numbers.iter().copied().filter(|number| existing.database(*number).is_none()).collect();
+    let name_of = |number: u8| format!("{label}/{number}");
+    if let Some(number) = missing.iter().find(|number| split_sub_database(&name_of(**number)).is_none()) {
+        let detail = format!(
+            "the source has a database {number}, but there can be no sub-database {}",
+            name_of(*number)
+        );
+        return Err(Error::new(ErrorCode::Usage, detail).hint(format!(
+            "those of a named database go from 1 to {MAX_SUB_DATABASE}; select one database with --db"
+        )));
+    }
+    for name in missing.into_iter().map(name_of) {
+        let created =
+            client.create_sub_database(&NewDatabase { name: name.clone(), ..NewDatabase::default() });
+        let created = created.map_err(|error| error.context(&format!("cannot create database {name}")))?;
+        wait_until_settled(client, created.database.number)?;
+        output::eprint_line(format!("created database {name}"));
+    }
+    client.cluster()?;
+    Ok(family(client, parent))
 }
 
 /// A cluster that is about to receive keys.
@@ -124,22 +158,22 @@ impl<'a> Destination<'a> {
         self.settings.of(number).name.unwrap_or_else(|| number.to_string())
     }
 
-    /// Returns false if `database`, or the whole cluster, is known to have no keys and no libraries.
-    pub fn may_have_data(&self, database: Option<u8>) -> Result<bool> {
-        let mut listed =
-            self.databases.iter().filter(|status| database.is_none_or(|only| only == status.number));
+    /// Returns false if the `databases` are known to have no keys and no libraries.
+    pub fn may_have_data(&self, databases: Databases) -> Result<bool> {
+        let mut listed = self.databases.iter().filter(|status| databases.contains(status.number));
         // Another token may be able to write keys that it cannot count.
         if !self.is_admin || listed.any(|status| status.keys != Some(0)) {
             return Ok(true);
         }
-        Ok(!self.owners_of_libraries(database)?.is_empty())
+        Ok(!self.owners_of_libraries(databases)?.is_empty())
     }
 
-    /// Returns the owners that have libraries, out of `database` or of the whole cluster.
-    pub fn owners_of_libraries(&self, database: Option<u8>) -> Result<Vec<LibraryOwner>> {
-        let candidates: Vec<Option<u8>> = match database {
-            Some(_) => vec![database],
-            None => self.databases.iter().map(|status| Some(status.number)).chain([None]).collect(),
+    /// Returns the owners that have libraries among `databases`. All databases together also have those of the cluster.
+    pub fn owners_of_libraries(&self, databases: Databases) -> Result<Vec<LibraryOwner>> {
+        let candidates: Vec<Option<u8>> = if databases == Databases::ALL {
+            self.databases.iter().map(|status| Some(status.number)).chain([None]).collect()
+        } else {
+            databases.iter().map(Some).collect()
         };
         let mut owners = Vec::new();
         for owner in candidates.into_iter().map(LibraryOwner::from) {
@@ -161,7 +195,7 @@ impl<'a> Destination<'a> {
         for number in databases {
             if let Some(source) = source {
                 concerns.extend(find_mismatch(number, source, &self.settings));
-            } else if self.settings.of(number).policy.evict {
+            } else if self.settings.of(number).policy.evict.is_on() {
                 let label = self.label(number);
                 concerns.push(format!("database {label} evicts, so any of these keys may be deleted"));
             }
@@ -272,7 +306,8 @@ impl<'a> Destination<'a> {
         let must_move = |number: &u8| {
             let settings = self.settings.of(*number);
             let is_free = (settings.pinned_to.is_none() || settings.temporary_pin)
-                && settings.policy.layout != Layout::Spread;
+                && settings.policy.layout != Layout::Spread
+                && settings.policy.parent.is_none();
             is_free && !view.slots.owners_of(*number).into_iter().eq(group)
         };
         let moving: Vec<u8> = databases.iter().filter(must_move).collect();

@@ -1,6 +1,6 @@
 //! `catstore import`: copies the keys of Redis or Valkey, from its files or while it runs.
 
-use super::destination::{Destination, Operator};
+use super::destination::{Destination, Operator, complete_family};
 use crate::access::Databases;
 use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
@@ -52,7 +52,7 @@ pub struct Args {
     /// Import only this database of the source [default: that in the URL, or all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
-    /// Store its keys in the database with this name or number
+    /// Store the keys in this database. Without --db, number N of the source becomes DATABASE/N, which is created if necessary
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     into_db: Option<String>,
     /// Import only keys that match this glob-style pattern
@@ -109,7 +109,7 @@ impl Args {
                 let files = Files::open(path)?;
                 let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
                 let started = Instant::now();
-                self.print(&files.import(import, client.as_ref())?, started)
+                self.print(&import_files(&files, import, client.as_ref())?, started)
             }
         }
     }
@@ -120,7 +120,11 @@ impl Args {
     }
 
     fn import<'a>(&'a self, source: &'a str, in_url: Option<u8>) -> Result<Import<'a>> {
-        let database = match (self.client.find_database(self.db.as_deref())?, in_url) {
+        let flag = match self.database_name() {
+            Some(name) => self.client.find_database(Some(name))?,
+            None => self.db.as_deref().and_then(|number| number.parse().ok()),
+        };
+        let database = match (flag, in_url) {
             (Some(flag), Some(in_url)) if flag != in_url => {
                 return Err(usage("the URL and --db name different databases")
                     .hint("use --into-db for the one in catstore"));
@@ -128,7 +132,6 @@ impl Args {
             (flag, in_url) => flag.or(in_url),
         };
         match (database, self.client.find_database(self.into_db.as_deref())?) {
-            (None, Some(_)) => Err(usage("--into-db needs a single database").hint("select it with --db N")),
             (Some(DATABASE_COUNT..), None) => {
                 Err(usage(&format!("catstore has the databases 0 to {}", DATABASE_COUNT - 1))
                     .hint("choose one with --into-db N"))
@@ -190,6 +193,8 @@ impl Args {
         }
         let mut import = self.import(address, source.database)?;
         let mut session = source.connect()?;
+        let used = session.info("keyspace").unwrap_or_default();
+        let used: Vec<u8> = used.keys().filter_map(|name| name.strip_prefix("db")?.parse().ok()).collect();
         let mut survey = survey(&mut session, import.selection.database.is_some())?;
         import.is_shard = survey.is_shard;
         let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
@@ -205,13 +210,16 @@ impl Args {
         if let Some(client) = &client
             && self.follow
         {
+            if let Some(parent) = parent_of_all(&import.selection) {
+                import.selection.numbering = complete_family(client, parent, &used)?;
+            }
             follow(client, &source, import, self.start_over)
                 .map_err(|error| add_state_of_source(error, &source))?;
             return output::write(b"the import has been cut over\n");
         }
         let started = Instant::now();
         let snapshot = download(&import, &mut Link::open(&source, Request::Snapshot)?)?;
-        self.print(&Files::of_snapshot(snapshot)?.import(import, client.as_ref())?, started)?;
+        self.print(&import_files(&Files::of_snapshot(snapshot)?, import, client.as_ref())?, started)?;
         if self.dry_run && !survey.warnings.is_empty() {
             Err(Error::new(ErrorCode::Conflict, "the source uses features that catstore lacks"))
         } else {
@@ -265,8 +273,8 @@ impl Args {
 }
 
 impl Prepare for Args {
-    fn must_look(&self, client: &Client, database: Option<u8>) -> Result<bool> {
-        Ok(!self.operator.yes && Destination::inspect(client)?.may_have_data(database)?)
+    fn must_look(&self, client: &Client, databases: Databases) -> Result<bool> {
+        Ok(!self.operator.yes && Destination::inspect(client)?.may_have_data(databases)?)
     }
 
     fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent> {
@@ -278,7 +286,7 @@ impl Prepare for Args {
         concerns
             .extend(destination.check_room(contents.sizes.keys().copied(), contents.sizes.values().sum()));
         concerns.extend(overlap.describe(|number| destination.label(number)));
-        let advice = "to import into an empty database instead, use --db N --into-db DATABASE";
+        let advice = "to import into an empty database instead, use --into-db DATABASE";
         self.operator.ask("the import", &concerns, advice, self.source.as_deref() == Some("-"))?;
         Ok(self.operator.consent(overlap))
     }
@@ -307,8 +315,23 @@ impl Prepare for Args {
     }
 }
 
+/// Returns the database that gets all databases of the source, as itself and as its sub-databases.
+fn parent_of_all(selection: &Selection<'_>) -> Option<u8> {
+    if selection.database.is_none() { selection.into } else { None }
+}
+
+fn import_files(files: &Files, mut import: Import<'_>, client: Option<&Client>) -> Result<Outcome> {
+    if let Some((client, parent)) = client.zip(parent_of_all(&import.selection)) {
+        let used = files
+            .used_databases(Import { selection: Selection { into: None, ..import.selection }, ..import });
+        let numbering = used.and_then(|used| complete_family(client, parent, &used));
+        import.selection.numbering = numbering.map_err(|error| error.context("nothing was imported"))?;
+    }
+    files.import(import, client)
+}
+
 fn into_db_hint(name: &str) -> String {
-    format!("to copy its database 0 into {name}, use --db 0 --into-db {name}")
+    format!("to copy the source into {name}, use --into-db {name}")
 }
 
 fn usage(detail: &str) -> Error {

@@ -1,9 +1,10 @@
 //! `catstore restore`: loads an archive, or a moment of a continuous backup, into any cluster.
 
-use super::destination::Operator;
+use super::destination::{Operator, family};
 use super::restore_job::Job;
 use super::{periods, source};
-use crate::api::{SlotSet, check_name, find_database};
+use crate::access::Numbering;
+use crate::api::{SlotSet, check_database_name, find_database, sub_databases};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::cluster::topology::SavedDatabases;
@@ -52,7 +53,7 @@ pub struct Args {
     /// Restore only the keys that this group had in the backup
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Restore only the database with this name or number in the backup [default: all of them]
+    /// Restore only the database with this name or number in the backup. A name includes its sub-databases [default: all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
     /// Restore its keys into this database of the cluster, which is created if the name is new
@@ -185,7 +186,7 @@ impl Args {
         output::eprint_line(moment.describe());
         let mut concerns = Vec::new();
         for number in catalog.dropped_unseen(objects, time, &saved)? {
-            if options.database.is_none_or(|only| only == number) {
+            if options.numbering.number(number).is_some() {
                 concerns.push(format!(
                     "database {number} was dropped while the archiver was stopped, so at that moment it may have \
                      the keys of another application"
@@ -263,12 +264,20 @@ impl Args {
                 Error::new(ErrorCode::NotFound, format!("the backup has no database {text}")).hint(hint)
             })
         };
+        let database = self.db.as_deref().map(in_backup).transpose()?;
+        let is_named = self.db.as_ref().is_some_and(|text| text.parse::<u8>().is_err());
+        let numbering = match database {
+            Some(parent) if is_named => Numbering::of(parent, sub_databases(&saved.settings, parent)),
+            Some(only) => Numbering::of(only, []),
+            None => Numbering::default(),
+        };
         Ok(RestoreOptions {
             prefix: self.key.as_deref().or(self.prefix.as_deref()).map(arg_bytes).unwrap_or_default(),
             is_exact: self.key.is_some(),
             group,
-            database: self.db.as_deref().map(in_backup).transpose()?,
-            into_database: None,
+            database,
+            numbering,
+            into_databases: None,
             into: arg_bytes(&self.into),
             if_absent: self.if_absent,
         })
@@ -290,12 +299,12 @@ impl Args {
             return report(name, &dry_run_summary(&counted, &options), &counted);
         };
 
-        saved.settings.retain(|number, _| options.database.is_none_or(|only| only == *number));
+        saved.settings.retain(|number, _| options.numbering.number(*number).is_some());
         let mut new_database = None;
         if let Some(text) = self.into_db.as_deref() {
-            match client.cached_view().find_database(text) {
-                Err(_) if check_name(text).is_ok() => new_database = Some(text),
-                number => options.into_database = Some(number?),
+            match client.find_database(text) {
+                Err(_) if check_database_name(text).is_ok() => new_database = Some(text),
+                number => options.into_databases = Some(family(client, number?)),
             }
         }
         let reads_stdin = self.path().is_none() && !self.has_repository();

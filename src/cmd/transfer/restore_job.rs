@@ -1,8 +1,8 @@
 //! The stages of a restore into a cluster, whatever its source: look, ask, prepare and write.
 
-use super::destination::{Destination, Operator};
-use crate::api::slots::{DATABASE_COUNT, slots_in};
-use crate::api::{Layout, NewDatabase, SlotSet};
+use super::destination::{Destination, Operator, complete_family, family};
+use crate::access::Databases;
+use crate::api::{Layout, NewDatabase, SlotSet, split_sub_database};
 use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::cmd::admin::database::wait_until_settled;
@@ -84,11 +84,11 @@ impl<'a> Job<'a> {
             && !self.options.if_absent
             && self.new_database.is_none()
             && leftovers.is_none()
-            && destination.may_have_data(self.target())?;
+            && destination.may_have_data(self.targets())?;
         let may_be_misplaced = || {
             self.new_database.is_some() && !self.options.prefix.is_empty()
-                || !self.find_mismatches(&destination, self.targets()).is_empty()
-                || destination.check_room(self.targets(), outline.bytes).is_some()
+                || !self.find_mismatches(&destination, self.targets().iter()).is_empty()
+                || destination.check_room(self.targets().iter(), outline.bytes).is_some()
         };
         let mut overlap = Overlap::default();
         let mut preview = None;
@@ -103,7 +103,7 @@ impl<'a> Job<'a> {
                 destination.check_sizes(&counted.sizes, may_replace.then_some(&overlap), self.operator)?;
             }
             concerns.extend(self.find_mismatches(&destination, counted.sizes.keys().copied()));
-            concerns.extend(destination.check_room(self.targets(), counted.sizes.values().sum()));
+            concerns.extend(destination.check_room(self.targets().iter(), counted.sizes.values().sum()));
             concerns.extend(overlap.describe(|number| destination.label(number)));
             preview = Some(counted);
         } else {
@@ -121,19 +121,20 @@ impl<'a> Job<'a> {
         })
     }
 
-    /// Returns the database that gets the keys, if there is only one and it exists.
-    fn target(&self) -> Option<u8> {
-        if self.new_database.is_some() { None } else { self.options.into_database.or(self.options.database) }
-    }
-
     /// Returns the databases that may get keys.
-    fn targets(&self) -> impl Iterator<Item = u8> {
-        self.target().map_or(0..DATABASE_COUNT, |number| number..number + 1)
+    fn targets(&self) -> Databases {
+        let selected =
+            self.options.numbering.databases().iter().map(|database| self.options.target(database));
+        if self.new_database.is_some() {
+            Databases::ALL
+        } else {
+            Databases::of(selected).unwrap_or(Databases::ALL)
+        }
     }
 
     /// Returns whether the databases keep their numbers.
     fn is_in_place(&self) -> bool {
-        self.options.into_database.is_none() && self.new_database.is_none()
+        self.options.into_databases.is_none() && self.new_database.is_none()
     }
 
     fn find_mismatches(
@@ -150,7 +151,7 @@ impl<'a> Job<'a> {
     fn find_leftovers(&self, destination: &Destination<'_>) -> Result<Leftovers> {
         let mut found = Leftovers {
             keys: groups::describe(self.client, &SlotSet::all())?.iter().map(|group| group.keys).sum(),
-            libraries: destination.owners_of_libraries(None)?,
+            libraries: destination.owners_of_libraries(Databases::ALL)?,
             ..Leftovers::default()
         };
         if found.keys > 0 {
@@ -238,24 +239,30 @@ impl<'a> Job<'a> {
             );
         }
         if let Some(name) = self.new_database.take() {
-            self.options.into_database = Some(create_database(client, name)?);
+            self.options.into_databases = Some(family(client, create_database(client, name)?));
+        }
+        if let Some(parent) = self.options.into_database() {
+            let numbering = self.options.numbering;
+            let numbers: Vec<u8> =
+                numbering.databases().iter().map(|database| numbering.shown(database)).collect();
+            self.options.into_databases = Some(complete_family(client, parent, &numbers)?);
         }
         // Within one cluster, versions only grow.
         let is_foreign = self.cluster != Some(&client.cached_view().cluster);
         if attempt.is_none() && is_foreign && plan.destination.is_admin {
-            groups::continue_above(client, &slots_in(self.target()), plan.outline.version)?;
+            groups::continue_above(client, &self.targets().slots(), plan.outline.version)?;
         }
         Ok(attempt)
     }
 
     /// Makes way for the `contents` of an archive, or of one group in a repository.
     fn arrange(&self, plan: &Plan<'_>, contents: &Contents) -> Result<()> {
-        let RestoreOptions { database, into_database, .. } = self.options;
+        let options = &self.options;
         let destination = Destination::inspect(self.client)?;
         let selected =
-            contents.sizes.iter().filter(|(number, _)| database.is_none_or(|only| only == **number));
+            contents.sizes.iter().filter(|(number, _)| options.numbering.number(**number).is_some());
         let sizes: BTreeMap<u8, u64> =
-            selected.map(|(number, bytes)| (into_database.unwrap_or(*number), *bytes)).collect();
+            selected.map(|(number, bytes)| (options.target(*number), *bytes)).collect();
         if plan.preview.is_none() {
             destination.check_sizes(&sizes, None, self.operator)?;
             self.operator.warn(&self.find_mismatches(&destination, sizes.keys().copied()));
@@ -266,14 +273,17 @@ impl<'a> Job<'a> {
                 && destination.settings.of(number).name.is_none()
                 && self.find_mismatches(&destination, std::iter::once(number)).is_empty()
             {
+                let advice = match split_sub_database(&name) {
+                    Some(_) => format!("to create it, restore with --db {name} --into-db {name}"),
+                    None => format!("name that with `catstore database set {number} --name {name}`"),
+                };
                 output::eprint_line(format!(
-                    "there is no database {name} here, so its keys go into database {number}; name that with \
-                     `catstore database set {number} --name {name}`"
+                    "there is no database {name} here, so its keys go into database {number}; {advice}"
                 ));
             }
         }
 
-        let source = database.unwrap_or(0);
+        let source = options.database.unwrap_or(0);
         let was_whole = match self.saved.of(source).policy.layout {
             Layout::Auto => source > 0 || contents.is_whole,
             Layout::Whole => true,
@@ -281,7 +291,7 @@ impl<'a> Job<'a> {
         };
         // The layout of a live cluster changes only if the restored application could not work otherwise.
         let is_needed = plan.is_new || destination.is_spread() && sizes.contains_key(&0);
-        if was_whole && into_database.unwrap_or(source) == 0 && is_needed {
+        if was_whole && options.target(source) == 0 && is_needed {
             destination.make_whole()?;
         }
         Ok(())
@@ -308,15 +318,18 @@ impl Leftovers {
 
 /// Creates a database without a limit or a token, and returns its number.
 fn create_database(client: &Client, name: &str) -> Result<u8> {
-    let issued = client
-        .create_database(&NewDatabase { name: name.to_owned(), ..NewDatabase::default() })
-        .map_err(|error| error.context(&format!("cannot create database {name}")))?;
-    client.revoke_token(issued.number, &issued.token_name)?;
-    output::eprint_line(format!(
-        "created database {name} with the number {}; `catstore database drop {name}` removes it",
+    let database = NewDatabase { name: name.to_owned(), ..NewDatabase::default() };
+    let failed = |error: Error| error.context(&format!("cannot create database {name}"));
+    let number = if split_sub_database(name).is_some() {
+        client.create_sub_database(&database).map_err(failed)?.database.number
+    } else {
+        let issued = client.create_database(&database).map_err(failed)?;
+        client.revoke_token(issued.number, &issued.token_name)?;
         issued.number
-    ));
-    Ok(issued.number)
+    };
+    client.cluster()?;
+    output::eprint_line(format!("created database {name}; `catstore database drop {name}` removes it"));
+    Ok(number)
 }
 
 fn report_rejection(subject: &str, reason: &str) {

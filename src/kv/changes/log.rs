@@ -1,13 +1,13 @@
 //! Decodes a member's committed log entries into records.
 
 use super::{ChangeKind, FeedPosition, Filter, KeyChange, ResetReason};
-use crate::access::Caller;
+use crate::access::{Caller, Databases};
 use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
-use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation, Removal};
+use crate::kv::model::entry::{self, Change, EntryItem, FlushCause, Instruction, Mutation, Removal};
 use crate::kv::model::migrations::Source;
 use crate::kv::model::{Notification, Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
@@ -98,6 +98,8 @@ pub enum FeedRecord {
     /// Keys have changed in a way that is not described by individual records.
     Reset(ResetReason),
     Notification(Arc<Notification>),
+    /// The group has removed all of its keys in these databases.
+    Flushed(Databases),
 }
 
 impl FeedRecord {
@@ -154,6 +156,11 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
                 {
                     continue;
                 }
+                Found::Other(FeedRecord::Flushed(databases))
+                    if query.filter.as_ref().is_some_and(|filter| !filter.overlaps(databases)) =>
+                {
+                    continue;
+                }
                 Found::Other(record) => record,
                 Found::Write { key, .. } if query.filter.as_ref().is_some_and(|keys| !keys.matches(key)) => {
                     continue;
@@ -195,6 +202,9 @@ fn find_record<'a>(item: EntryItem<'a>, notes: &mut Notes) -> Option<Found<'a>> 
             return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
         }
         EntryItem::Instruction(Instruction::Clear) => FeedRecord::Reset(ResetReason::Cleared),
+        EntryItem::Instruction(Instruction::Flush(flush)) if flush.cause != FlushCause::Clear => {
+            FeedRecord::Flushed(flush.databases()?)
+        }
         EntryItem::Instruction(Instruction::Adopted) => FeedRecord::Reset(ResetReason::Promoted),
         EntryItem::Instruction(Instruction::Acquired { migration, source }) => {
             FeedRecord::Acquired { migration, slots: notes.moved.clone(), source }

@@ -220,6 +220,10 @@ impl Merge {
             FeedRecord::Reset(ResetReason::Cleared) if self.outlives_clears => {
                 return Ok(Some(EventKind::Cleared));
             }
+            FeedRecord::Flushed(databases) if self.outlives_clears => {
+                return Ok(Some(EventKind::Flushed(databases)));
+            }
+            FeedRecord::Flushed(_) => return Err(ResetReason::Cleared),
             FeedRecord::Reset(reason) => return Err(reason),
             FeedRecord::Acquired { slots, .. } | FeedRecord::Released { slots, .. }
                 if !slots.overlaps(&slots_in(self.database())) => {}

@@ -32,7 +32,8 @@ pub use listing::{Cut, InitialListing};
 pub use log::{FeedRecord, Query, ReadOutcome, RecordPage, read};
 pub use merge::{Merge, Need};
 
-use crate::api::slots::{DATABASE_MARKER, split_database};
+use crate::access::Databases;
+use crate::api::slots::{DATABASE_MARKER, database_of_prefix, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::Notification;
@@ -79,6 +80,12 @@ impl Filter {
     /// Returns the filter for the keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Blob>) -> Filter {
         Filter { prefix: prefix.into(), ..Filter::default() }
+    }
+
+    /// Returns whether the filter can select a key of `databases`.
+    pub fn overlaps(&self, databases: Databases) -> bool {
+        self.is_complete && self.prefix.is_empty()
+            || database_of_prefix(&self.prefix).is_none_or(|database| databases.contains(database))
     }
 
     /// Returns whether the filter selects `key`.
@@ -161,7 +168,7 @@ impl KeyChange {
 pub enum ResetReason {
     /// No replica retains the next changes.
     TooOld,
-    /// A group was cleared, which removed all of its keys.
+    /// The database was flushed, or a group was cleared.
     Cleared,
     /// A group was promoted, which can lose writes.
     Promoted,
@@ -190,7 +197,7 @@ impl ResetReason {
     pub fn into_error(self) -> Error {
         let cause = match self {
             ResetReason::TooOld => "the changes after the cursor are no longer retained",
-            ResetReason::Cleared => "a group was cleared",
+            ResetReason::Cleared => "the database was flushed, or a group was cleared",
             ResetReason::Promoted => "a group was promoted and may have lost writes",
             ResetReason::GroupRemoved => "a group was removed before its last changes were read",
             ResetReason::OtherCluster => "the cursor belongs to another cluster",
@@ -216,6 +223,8 @@ pub enum EventKind {
     Notification { group: u32, notification: Arc<Notification> },
     /// A group was cleared. Unless the merge [outlives clears](Merge::outlive_clears), that is a reset instead.
     Cleared,
+    /// These databases were flushed. As for `Cleared`, that is usually a reset instead.
+    Flushed(Databases),
 }
 
 impl EventKind {
@@ -227,7 +236,7 @@ impl EventKind {
             EventKind::Progress => "progress",
             EventKind::Reset(_) => "reset",
             EventKind::Notification { .. } => "notification",
-            EventKind::Cleared => "cleared",
+            EventKind::Cleared | EventKind::Flushed(_) => "cleared",
         }
     }
 }

@@ -168,7 +168,9 @@ fn drain(merge: &mut Merge, groups: &[Group], mut events: Vec<Event>) -> Vec<Str
     }
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(3)]).into_owned();
     let describe = |event: Event| match &event.kind {
-        EventKind::Notification { .. } | EventKind::Cleared => unreachable!("the feed is not complete"),
+        EventKind::Notification { .. } | EventKind::Cleared | EventKind::Flushed(_) => {
+            unreachable!("the feed is not complete")
+        }
         EventKind::Change(change) => {
             let value = change.value.as_ref().map_or(String::new(), |value| format!("={}", text(value)));
             Some(format!("{} {}{value}", event.kind.name(), text(&change.key)))
@@ -192,7 +194,7 @@ fn values_match_the_event_version_or_are_omitted() {
     group.run(set("big", &"3".repeat(MAX_VALUE_BYTES + 1)));
     group.run(StringCommand::Set(Set { ttl: Ttl::from_millis(Some(1)), ..Set::new(key("t"), "4".into()) }));
     group.clock += 10;
-    group.run(InternalCommand::CleanDatabase(0));
+    group.run(InternalCommand::CleanDatabase { database: 0, payer: 0 });
     let expected = "put a=111,put b=222,put c=111,delete a,put d,delete b,put d=new,put big,put t=4,expire t";
     assert_eq!(drain(&mut merge, &groups, Vec::new()).join(","), expected);
 }

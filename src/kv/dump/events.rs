@@ -2,11 +2,9 @@
 //! do staging keys.
 
 use super::replay::items;
-use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
-use crate::kv::eval::decode_slots;
-use crate::kv::model::entry::{Change, EntryItem, Instruction, Mutation, Removal};
+use crate::kv::model::entry::{Change, EntryItem, Flush, Instruction, Mutation, Removal};
 use crate::kv::model::{Counters, is_staging_key};
 use crate::store::keys;
 use crate::store::record::decode_meta;
@@ -67,16 +65,6 @@ pub struct KeyEvent<'a> {
     pub undo: Option<u64>,
 }
 
-/// A group has removed all of its keys at once. Any other flush deletes them one by one.
-#[derive(Debug, Default)]
-pub struct Flush {
-    /// The number of keys that each database has lost.
-    pub counts: Vec<(u8, u64)>,
-    pub slots: SlotSet,
-    /// See [`KeyEvent::version`].
-    pub version: u64,
-}
-
 #[derive(Debug)]
 pub enum Event<'a> {
     Key(KeyEvent<'a>),
@@ -103,7 +91,6 @@ impl EventReader {
     ///
     /// `Corrupt` if the payload is malformed, and the first error of `visit`.
     pub fn read(&mut self, payload: &[u8], visit: &mut dyn FnMut(Event<'_>) -> Result<()>) -> Result<()> {
-        let mut flush: Option<Flush> = None;
         for item in items(payload)? {
             match item? {
                 EntryItem::Transaction => self.undo = None,
@@ -111,9 +98,7 @@ impl EventReader {
                 EntryItem::Instruction(Instruction::UndoneElement { key, name }) => {
                     visit(Event::UndoneElement { key, name })?
                 }
-                EntryItem::Instruction(Instruction::Flushed(counts)) => {
-                    flush = Some(Flush { counts, ..Flush::default() })
-                }
+                EntryItem::Instruction(Instruction::Flush(flush)) => visit(Event::Flush(*flush))?,
                 EntryItem::Write { row, mutation, change: Some(change) } => {
                     if let Some(key) = keys::record_key(row).filter(|key| !is_staging_key(key)) {
                         let version = version_of(change, mutation)?;
@@ -125,17 +110,8 @@ impl EventReader {
                         }))?;
                     }
                 }
-                EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::SLOTS_ROW => {
-                    if let Some(flush) = &mut flush {
-                        flush.slots = decode_slots(value)?.assigned_slots();
-                    }
-                }
                 EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
-                    let counters = Counters::decode(value)?;
-                    if let Some(flush) = flush.take() {
-                        visit(Event::Flush(Flush { version: counters.version, ..flush }))?;
-                    }
-                    visit(Event::Commit(counters.wall_clock()))?;
+                    visit(Event::Commit(Counters::decode(value)?.wall_clock()))?;
                 }
                 EntryItem::Write { .. } | EntryItem::Instruction(_) => {}
             }

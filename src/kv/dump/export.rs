@@ -187,8 +187,9 @@ pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Expor
                 return Ok(ControlFlow::Break(()));
             }
             let mut meta = decode_meta(stored)?.0;
-            let mut is_done =
-                is_expired(&meta, published.counters.clock) || published.slots.owner(slot(key)).is_none();
+            let mut is_done = is_expired(&meta, published.counters.clock)
+                || published.control.is_dead(key, &meta)
+                || published.slots.owner(slot(key)).is_none();
             examined += 1;
             loop {
                 if examined > BATCH_KEYS || bytes >= BATCH_BYTES {

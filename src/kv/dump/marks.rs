@@ -1,14 +1,15 @@
 //! Remembers which keys a window of the logs has changed, and which of them were touched later. There can be too many for
 //! memory, so they are kept in a temporary directory. Events have versions, so the groups can be read in any order.
 
-use super::events::{Effect, Flush, KeyEvent};
+use super::events::{Effect, KeyEvent};
 use crate::api::SlotSet;
 use crate::api::slots::{SLOT_COUNT, slot};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::Snapshot;
-use crate::kv::model::entry::encoding_error;
+use crate::kv::model::entry::{Flush, encoding_error};
 use crate::kv::model::is_staging_key;
 use crate::store::keys;
+use crate::store::record::decode_meta;
 use crate::store::scratch::ScratchState;
 use crate::store::state::{WriteBatch, try_scan};
 use serde::{Deserialize, Serialize};
@@ -51,7 +52,7 @@ impl Flushes {
     }
 
     fn add(&mut self, flush: &Flush) {
-        for slot in flush.slots.iter().map(usize::from) {
+        for slot in flush.emptied_slots().iter().map(usize::from) {
             self.0[slot] = self.0[slot].max(flush.version);
         }
     }
@@ -127,9 +128,11 @@ impl Marks {
         }
         try_scan(
             |visit| before.view.scan(keys::RECORDS.0, keys::RECORDS.1, visit),
-            |row, _| {
+            |row, record| {
                 let key = keys::record_key(row).unwrap_or_default();
-                let is_flushed = slots.contains(slot(key)) && self.flushes.last(slot(key)) > 0;
+                let is_flushed = slots.contains(slot(key))
+                    && self.flushes.last(slot(key)) > 0
+                    && !before.published.control.is_dead(key, &decode_meta(record)?.0);
                 if is_flushed && selects(key) && !is_staging_key(key) && self.get(key)?.is_none() {
                     self.counts[usize::from(slot(key))] += 1;
                     self.put(key, Mark { is_changed: true, ..Mark::default() })?;

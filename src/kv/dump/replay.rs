@@ -9,7 +9,7 @@ use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
-use crate::kv::model::{Counters, delta};
+use crate::kv::model::{ControlState, Counters, delta};
 use crate::kv::txn::{Config, Published};
 use crate::kv::types::archive::HoldCommand;
 use crate::replica::raft::snapshot;
@@ -94,7 +94,7 @@ fn is_change(item: &EntryItem<'_>) -> bool {
             let is_data = |kind: &keys::RowKind| kind.migrates && kind.slot != keys::SlotSource::Value;
             *row == keys::SLOTS_ROW || keys::kind_of(row).is_none_or(is_data)
         }
-        EntryItem::Instruction(instruction) => *instruction == Instruction::Clear,
+        EntryItem::Instruction(instruction) => matches!(instruction, Instruction::Flush(_)),
         EntryItem::Transaction => false,
     }
 }
@@ -180,7 +180,7 @@ pub struct Replay {
     /// The rows before the transaction of which only some parts have been applied.
     before: Option<Arc<dyn View>>,
     only: Option<DatabaseRows>,
-    /// What [`Replay::peek`] publishes, apart from the counters.
+    /// What [`Replay::peek`] publishes, apart from the counters and the floors.
     published: Published,
 }
 
@@ -284,7 +284,10 @@ impl Replay {
             None => self.rows.view()?,
         };
         let counters = Counters::decode(&view.get(&keys::COUNTERS_ROW)?.unwrap_or_default())?;
-        let published = Published { counters, ..self.published.clone() };
+        let control = view.get(&keys::CONTROL_ROW)?.map(|row| ControlState::decode(&row)).transpose()?;
+        let floors = control.map(|control| control.floors).unwrap_or_default();
+        let control = Arc::new(ControlState { floors, ..ControlState::default() });
+        let published = Published { counters, control, ..self.published.clone() };
         Ok(Snapshot { view, state: Arc::clone(self.rows.state()), published })
     }
 

@@ -2,7 +2,7 @@
 
 use super::request::{Atomicity, Expected, Precondition, Transaction};
 use super::response::{Response, Stop};
-use crate::access::Role;
+use crate::access::{DatabaseId, Role};
 use crate::api::slots::database_of_slot;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
@@ -48,9 +48,9 @@ pub fn admit(txn: &Txn<'_>, transaction: &Transaction) -> Result<(), Failure> {
     };
     txn.caller().check_role(role)?;
     // A node that reaches no master still accepts the tokens of a database that has been dropped.
-    if let Some(database) = txn.caller().database_id()
-        && database.generation < txn.control().policy(database.number).generation
-    {
+    let is_dropped =
+        |database: DatabaseId| database.generation < txn.control().policy(database.number).generation;
+    if txn.caller().database_ids().any(is_dropped) {
         return Err(Error::new(ErrorCode::Forbidden, "the database of this token has been dropped").into());
     }
     txn.environment.applied.check_adopted()?;

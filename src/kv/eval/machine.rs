@@ -212,7 +212,7 @@ impl StateMachine for Keyspace {
                     | Instruction::Released { .. }
                     | Instruction::Handover { .. }
                     | Instruction::Adopted
-                    | Instruction::Flushed(_)
+                    | Instruction::Flush(_)
                     | Instruction::Notify(_)
                     | Instruction::Origin(_)
                     | Instruction::Undo(_)
@@ -288,11 +288,13 @@ impl StateMachine for Keyspace {
         }
         let with_data = self.applied.databases.iter().map(|(database, _)| database);
         let with_policy = self.applied.control.databases.keys().copied();
-        for database in with_data.chain(with_policy).collect::<BTreeSet<u8>>() {
+        let with_floor = self.applied.control.floors.keys().copied();
+        for database in with_data.chain(with_policy).chain(with_floor).collect::<BTreeSet<u8>>() {
             if self.hints.may_clean(Some(database), clock)
                 && cleanup::is_due(&self.applied, &self.expiry_cursors, database, clock)
             {
-                steps.push(Request::internal(InternalCommand::CleanDatabase(database)));
+                let payer = self.applied.control.application_of(database);
+                steps.push(Request::internal(InternalCommand::CleanDatabase { database, payer }));
             }
         }
         steps

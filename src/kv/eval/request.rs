@@ -61,7 +61,7 @@ impl Request {
     pub fn payer(&self) -> Option<u8> {
         let first = self.transactions.first()?;
         match first.commands[..] {
-            [Command::Internal(InternalCommand::CleanDatabase(database))] => Some(database),
+            [Command::Internal(InternalCommand::CleanDatabase { payer, .. })] => Some(payer),
             [Command::Internal(_) | Command::Resolve(_)] => None,
             _ => Some(self.caller.own_database().unwrap_or_else(|| first.database_of_keys())),
         }

@@ -5,6 +5,7 @@
 
 use super::blocking::{Interest, interest_of};
 use super::request::Request;
+use crate::access::Databases;
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Key;
@@ -183,6 +184,15 @@ impl Waiters {
             && let Some(queues) = self.queues.get_mut(&key)
         {
             signal_queues(&key, queues, &mut self.signaled);
+        }
+    }
+
+    /// Records that all keys of `databases` have been removed. That ends the reads of consumer groups.
+    pub fn signal_databases(&mut self, databases: Databases) {
+        let in_order: BTreeMap<_, _> =
+            self.queues.iter_mut().filter(|(key, _)| databases.contains(key.database())).collect();
+        for (key, queues) in in_order {
+            signal_queues(key, queues, &mut self.signaled);
         }
     }
 

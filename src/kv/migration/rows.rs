@@ -59,6 +59,8 @@ impl Txn<'_> {
             let (mut meta, offset) = record::decode_meta(value)?;
             if let Some(key) = keys::record_key(row) {
                 meta.convert_times(to_local_time);
+                // A flush has to cover this record, even if the migration is then aborted.
+                self.counters_mut().version = self.counters().version.max(meta.version);
                 let old = self.load(row)?.map(|stored| stored.meta);
                 self.update_indexes(key, old.as_ref(), Some(&meta))?;
             }

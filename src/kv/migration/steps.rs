@@ -179,11 +179,12 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
     }
 }
 
-/// Freezes the slots, unless too many expired keys remain to be deleted. In that case, the migrator proposes the
+/// Freezes the slots, unless too many dead or expired keys remain to be deleted. In that case, the migrator proposes the
 /// step again.
 ///
 /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
-/// so its deletion must be in the outbox before the outbox becomes final.
+/// so its deletion must be in the outbox before the outbox becomes final. The target has no floor, so the same holds for
+/// a dead key.
 fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     // The mark may have arrived since the migrator decided on this step.
     let is_forbidden = |out: &Outgoing| txn.control().forbids_split(&out.slots, txn.slots().is_whole(0));
@@ -195,7 +196,7 @@ fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     };
     let mut allowance = txn.config().step_rows;
     for database in databases_of(&out.slots) {
-        if txn.expire_keys(database, &mut allowance, u64::MAX)? {
+        if txn.sweep_dead_records(database)? || txn.expire_keys(database, &mut allowance, u64::MAX)? {
             return Ok(());
         }
     }
@@ -216,7 +217,7 @@ fn finish(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     out.phase = OutPhase::Transferred;
     let slots = out.slots.clone();
     let to = out.to;
-    schedule_purge(migrations, &slots);
+    migrations.schedule_purge(&slots);
     slots.databases().for_each(|database| txn.reset_statistics(database));
     update_slots(txn, |table| table.unassign(&slots))?;
     txn.release_catalogs(&databases_of(&slots))?;
@@ -308,15 +309,17 @@ fn is_valid(slots: &SlotSet, migrated: &MigratedRow) -> bool {
         && value.as_ref().is_none_or(|value| rows::is_valid(row, value))
 }
 
-/// Starts receiving migration `id` if it is newer than the last one and this group has no rows left in `slots`.
+/// Starts receiving migration `id` if it is newer than the last one and this group has no rows left in `slots`. A floor
+/// would hide the keys that arrive.
 fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
     if txn.migrations().incoming.as_ref().is_some_and(|incoming| incoming.id >= id) {
         return;
     }
     let owns_any = slots.iter().any(|slot| txn.slots().owner(slot).is_some());
+    let has_floor = databases_of(slots).iter().any(|database| txn.control().floors.contains_key(database));
     let migrations = txn.migrations_mut();
-    abandon_import(migrations);
-    if !owns_any && !migrations.purge.overlaps(slots) {
+    migrations.abandon_import();
+    if !owns_any && !has_floor && !migrations.purge.overlaps(slots) {
         let slots = slots.clone();
         let phase = InPhase::Receiving;
         let at = TransferPosition::default();
@@ -324,21 +327,11 @@ fn begin_import(txn: &mut Txn<'_>, id: u64, slots: &SlotSet) {
     }
 }
 
-fn abandon_import(migrations: &mut Migrations) {
-    if let Some(incoming) =
-        migrations.incoming.as_mut().filter(|incoming| incoming.phase == InPhase::Receiving)
-    {
-        incoming.phase = InPhase::Aborted;
-        let slots = incoming.slots.clone();
-        schedule_purge(migrations, &slots);
-    }
-}
-
 /// Marks migration `id` as aborted. It is recorded even if it has not begun, so that a late `Import` is ignored.
 fn abort(migrations: &mut Migrations, id: u64) {
     let last_id = migrations.incoming.as_ref().map_or(0, |incoming| incoming.id);
     if id >= last_id {
-        abandon_import(migrations);
+        migrations.abandon_import();
     }
     if id > last_id {
         let slots = SlotSet::default();
@@ -378,7 +371,7 @@ fn adopt(txn: &mut Txn<'_>, assignment: &Adopt) -> Result<(), Failure> {
         };
         owned = if owns { owned.union(&task.slots) } else { owned.difference(&task.slots) };
     }
-    abandon_import(migrations);
+    migrations.abandon_import();
     migrations.purge = SlotSet::all().difference(&owned);
     migrations.purge_cursor = Vec::new();
     migrations.adopted = *incarnation;
@@ -398,11 +391,6 @@ fn update_slots(txn: &mut Txn<'_>, update: impl FnOnce(&mut SlotTable)) -> Resul
         txn.control_mut().whole_uses.clear();
     }
     Ok(txn.slots().validate().map_err(|reason| Error::new(ErrorCode::Internal, reason))?)
-}
-
-fn schedule_purge(migrations: &mut Migrations, slots: &SlotSet) {
-    migrations.purge = migrations.purge.union(slots);
-    migrations.purge_cursor = Vec::new();
 }
 
 fn purge_outbox(txn: &mut Txn<'_>) -> Result<(), Failure> {

@@ -1,17 +1,18 @@
 //! The replicated state of the operations that concern a whole group. It is stored in one row.
 
 use super::migrations::{Migrations, OutPhase};
-use super::{ArchiveHold, DatabaseState, Lock, WholeUse};
+use super::{ArchiveHold, DatabaseState, Floor, Lock, WholeUse};
 use crate::access::{DatabaseId, Generation};
-use crate::api::slots::{HASH_SLOT_COUNT, database_slots};
+use crate::api::slots::{HASH_SLOT_COUNT, database_slots, split_database};
 use crate::api::{DatabasePolicy, Layout, SlotSet};
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
+use crate::store::record::Meta;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
-const FORMAT: u8 = 6;
+const FORMAT: u8 = 7;
 
 /// A group's migrations, its last clear, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,10 @@ pub struct ControlState {
     pub archive: Option<ArchiveHold>,
     /// The databases whose policy the group has learned, whether or not it owns them.
     pub databases: BTreeMap<u8, DatabaseState>,
+    /// The union of the `notify_flags` in `databases`, which spares most writes the lookup of their own.
+    pub notify_flags: u16,
+    /// The databases that may have dead records.
+    pub floors: BTreeMap<u8, Floor>,
     /// The *mark* of database 0. It is empty unless the group owns all of that database.
     pub whole_uses: Vec<WholeUse>,
 }
@@ -61,6 +66,18 @@ impl ControlState {
     /// Returns the policy that the group enforces for `database`.
     pub fn policy(&self, database: u8) -> DatabasePolicy {
         self.databases.get(&database).map(|state| state.policy).unwrap_or_default()
+    }
+
+    /// Returns the parent of `database` if that is a sub-database, and otherwise `database` itself.
+    pub fn application_of(&self, database: u8) -> u8 {
+        self.policy(database).parent.map_or(database, |parent| parent.database)
+    }
+
+    /// Returns whether a flush has removed the record of `key`.
+    #[inline]
+    pub fn is_dead(&self, key: &[u8], meta: &Meta) -> bool {
+        !self.floors.is_empty()
+            && self.floors.get(&split_database(key).0).is_some_and(|floor| meta.version <= floor.version)
     }
 
     /// Returns the generation of each database whose number has had an earlier owner.

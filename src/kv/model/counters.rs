@@ -4,6 +4,7 @@ use crate::api::slots::{HASH_SLOT_COUNT, SlotTable, database_of_slot, database_s
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::GroupTime;
 use crate::store::keys;
+use crate::store::record::Meta;
 use crate::store::state::{State, try_scan};
 use foldhash::HashMap;
 use serde::{Deserialize, Serialize};
@@ -20,7 +21,7 @@ pub struct Counters {
     pub version: u64,
     /// The group clock, in milliseconds.
     pub clock: u64,
-    /// The number of records, including those of slots that are being imported or purged.
+    /// The number of records, including dead ones and those of slots that are being imported or purged.
     pub keys: u64,
     /// The total stored size of the records' keys and values, in bytes.
     pub bytes: u64,
@@ -139,16 +140,35 @@ pub struct KeyCount {
     pub with_field_ttls: i64,
     /// The keys that have been removed or replaced because their TTL had passed, counted like `evicted`.
     pub expired: i64,
+    /// The records that a flush has killed, and that cleanup has yet to remove. They count only here and in `garbage`.
+    pub dead: i64,
 }
 
 impl KeyCount {
-    /// Returns only the sizes.
+    /// Returns what the record of `key` adds to the count of its slot.
+    #[inline]
+    pub fn of_record(key: &[u8], meta: &Meta, is_dead: bool) -> KeyCount {
+        let bytes = key.len() as i64 + meta.logical_size() as i64;
+        if is_dead {
+            return KeyCount { dead: 1, garbage: bytes, ..KeyCount::default() };
+        }
+        KeyCount {
+            keys: 1,
+            expiring: meta.expires.is_some().into(),
+            bytes,
+            with_field_ttls: meta.field_expiry.is_some().into(),
+            ..KeyCount::default()
+        }
+    }
+
+    /// Returns only the sizes, and the number of dead records.
     #[cfg(feature = "internals")]
     pub fn sizes(self) -> KeyCount {
         KeyCount {
             bytes: self.bytes,
             uploading: self.uploading,
             garbage: self.garbage,
+            dead: self.dead,
             ..KeyCount::default()
         }
     }
@@ -187,6 +207,7 @@ impl Sub for KeyCount {
             evicted: self.evicted - other.evicted,
             with_field_ttls: self.with_field_ttls - other.with_field_ttls,
             expired: self.expired - other.expired,
+            dead: self.dead - other.dead,
         }
     }
 }
@@ -201,6 +222,7 @@ impl AddAssign for KeyCount {
         self.evicted += other.evicted;
         self.with_field_ttls += other.with_field_ttls;
         self.expired += other.expired;
+        self.dead += other.dead;
     }
 }
 

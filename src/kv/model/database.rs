@@ -1,7 +1,7 @@
 //! What a group's log says about a database, and which writes its size limit admits.
 
 use super::counters::KeyCount;
-use crate::api::DatabasePolicy;
+use crate::api::{DatabasePolicy, Eviction};
 use serde::{Deserialize, Serialize};
 
 /// See [`DatabaseState::headroom`].
@@ -11,9 +11,18 @@ const MAX_HEADROOM_BYTES: u64 = 1 << 20;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseState {
     pub policy: DatabasePolicy,
-    /// The bytes by which a lowered limit, a restore or an import has left the database above its limit. They do not
-    /// count against the writers of a cache or the consumers of a queue. Cleanup lowers this as the database shrinks.
+    /// The bytes by which a lowered limit, a restore, an import or one large write has left the database above its limit.
+    /// They do not count against the writers of a cache or the headroom. Cleanup lowers this as the database shrinks.
     pub excess: u64,
+}
+
+/// What a flush leaves in a group until its keys have been swept away. It never migrates.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Floor {
+    /// The records up to this version are dead.
+    pub version: u64,
+    /// The size that those records had, in bytes.
+    pub bytes: u64,
 }
 
 impl DatabaseState {
@@ -25,13 +34,22 @@ impl DatabaseState {
     /// Returns the number of bytes by which `count` is above the limit. In a cache, unfinished uploads have a budget of their
     /// own, so that nothing is evicted for a value that may turn out to be too large.
     pub fn overshoot(&self, count: KeyCount) -> u64 {
-        let bytes = if self.policy.evict { count.key_bytes() } else { count.bytes };
+        let bytes = if self.policy.evict.is_on() { count.key_bytes() } else { count.bytes };
         u64::try_from(bytes).unwrap_or(0).saturating_sub(self.limit())
     }
 
-    /// Returns the [overshoot](Self::overshoot) that a transaction may cause if it consumes data. To drain a full
-    /// queue, a worker first has to move a job, lock it and log an event.
+    /// Returns whether a database with this `count` makes room by evicting keys.
+    pub fn evicts(&self, count: KeyCount) -> bool {
+        match self.policy.evict {
+            Eviction::Off => false,
+            Eviction::AllKeys => true,
+            Eviction::Volatile => count.expiring > 0,
+        }
+    }
+
+    /// Returns how many bytes a full database may still grow, by the writes that Redis also allows. To drain a full
+    /// queue, a worker may first have to move a job, lock it and log an event.
     pub fn headroom(&self) -> u64 {
-        self.excess + MAX_HEADROOM_BYTES.min(self.limit() / 4)
+        MAX_HEADROOM_BYTES.min(self.limit() / 4)
     }
 }

@@ -6,6 +6,7 @@
 
 use super::migrations::Source;
 use super::notification::Notification;
+use crate::access::Databases;
 use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::num::NonZeroU64;
 
 /// The first byte of the payload.
-pub const FORMAT: u8 = 6;
+pub const FORMAT: u8 = 7;
 /// The transactions of a batch never exceed this many bytes, unless it holds a long transaction. With the derived rows,
 /// its entry stays below 16 MiB.
 pub const MAX_BYTES: usize = 15 << 20;
@@ -108,8 +109,43 @@ pub enum Instruction {
     Undo(u64),
     /// The transaction of an undo writes this element, rather than the whole key.
     UndoneElement { key: Blob, name: Blob },
-    /// Precedes `Clear`, and tells how many keys each database loses.
-    Flushed(Vec<(u8, u64)>),
+    /// Tells watchers and backups that keys have been removed without an event for each.
+    Flush(Box<Flush>),
+}
+
+/// A group has removed all of its keys in some databases at once.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flush {
+    pub cause: FlushCause,
+    /// The databases that had keys, and how many.
+    pub counts: Vec<(u8, u64)>,
+    /// The slots that the group owned.
+    pub slots: SlotSet,
+    /// Higher than the version of every removed key, and lower than that of every later write.
+    pub version: u64,
+}
+
+impl Flush {
+    /// Returns the databases that have lost keys, if any.
+    pub fn databases(&self) -> Option<Databases> {
+        Databases::of(self.counts.iter().map(|(database, _)| *database))
+    }
+
+    /// Returns the slots that have been emptied.
+    pub fn emptied_slots(&self) -> SlotSet {
+        self.databases().map(|databases| databases.slots().intersection(&self.slots)).unwrap_or_default()
+    }
+}
+
+/// What has asked for a [`Flush`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FlushCause {
+    /// `FLUSHDB`, `FLUSHALL` or an import.
+    Flush,
+    /// `catstore database drop`.
+    Drop,
+    /// `catstore clear`. An [`Instruction::Clear`] follows.
+    Clear,
 }
 
 /// An element of a log entry.

@@ -15,8 +15,6 @@ pub struct Lock {
     /// What the holder is doing, such as `an import from old:6379`.
     pub purpose: String,
     pub claim: LockClaim,
-    /// The row at which emptying the databases continues.
-    pub cursor: Blob,
     /// The only process that may complete the lock, with what it needs to undo its preparations.
     pub closer: Option<LockClaim>,
 }
@@ -43,7 +41,7 @@ impl Lock {
     }
 
     pub fn overlaps(&self, databases: Databases) -> bool {
-        self.databases.iter().any(|database| databases.contains(database))
+        self.databases.overlaps(databases)
     }
 
     pub fn covers_any(&self, slots: &SlotSet) -> bool {

@@ -50,11 +50,6 @@ impl Message {
         size_of::<Message>() + self.channel.len() + self.payload.len()
     }
 
-    /// Returns whether a subscriber with these permissions may receive the message.
-    pub fn is_readable_by(&self, caller: &Caller) -> bool {
-        caller.has_all_databases() || check_database(caller, &self.channel).is_ok()
-    }
-
     /// Returns the number of bytes that the message counts toward [`MAX_CHANNEL_BYTES`].
     pub fn channel_cost(&self) -> u64 {
         MIN_CHANNEL_COST.max(self.channel.len() as u64)
@@ -67,26 +62,19 @@ impl Message {
     /// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
     pub fn check(&self, caller: &Caller) -> Result<()> {
         caller.check_role(Role::Write)?;
-        check_channel(caller, &self.channel)
+        check_channel(&self.channel)
     }
 }
 
-/// Checks that the caller may use the database of a channel or a pattern, if it is one for keyspace notifications.
-fn check_database(caller: &Caller, channel: &[u8]) -> Result<()> {
-    let Some(rest) = channel.strip_prefix(b"__key") else { return Ok(()) };
-    let number = rest.split(|byte| b"@_".contains(byte)).nth(1);
-    caller.check_database(number.and_then(|number| str::from_utf8(number).ok()?.parse().ok()))
-}
-
-/// Checks that `channel` is a valid name, and does not concern another database.
+/// Checks that `channel` is a valid name.
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Forbidden`] or [`ErrorCode::RequestTooLarge`].
-pub fn check_channel(caller: &Caller, channel: &[u8]) -> Result<()> {
+/// [`ErrorCode::RequestTooLarge`].
+pub fn check_channel(channel: &[u8]) -> Result<()> {
     if channel.len() > MAX_CHANNEL_LEN {
         let detail = format!("a channel name is limited to {MAX_CHANNEL_LEN} bytes");
         return Err(Error::new(ErrorCode::RequestTooLarge, detail));
     }
-    check_database(caller, channel)
+    Ok(())
 }

@@ -144,6 +144,21 @@ impl Outgoing {
 }
 
 impl Migrations {
+    /// Aborts the incoming migration, if there is one, and purges its rows.
+    pub fn abandon_import(&mut self) {
+        if let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.phase == InPhase::Receiving)
+        {
+            incoming.phase = InPhase::Aborted;
+            let slots = incoming.slots.clone();
+            self.schedule_purge(&slots);
+        }
+    }
+
+    pub fn schedule_purge(&mut self, slots: &SlotSet) {
+        self.purge = self.purge.union(slots);
+        self.purge_cursor = Vec::new();
+    }
+
     /// Returns the unfinished outgoing migration.
     pub fn active_outgoing(&self) -> Option<&Outgoing> {
         self.outgoing.as_ref().filter(|out| !out.is_finished())
@@ -342,8 +357,8 @@ mod tests {
         assert_eq!(
             row,
             [
-                6, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0,
-                0, 0, 0, 0, 0, 0, 0, 0
+                7, 1, 7, 1, 3, 9, 1, 1, 4, 0, 1, 8, 1, 3, 9, 0, 1, 172, 2, 3, 0, 2, 2, 9, 6, 4, 0, 0, 0, 0,
+                0, 0, 0, 0, 0, 0, 0, 0, 0, 0
             ]
         );
         assert_eq!(ControlState::decode(&row).unwrap(), state);

@@ -15,6 +15,7 @@ pub const NOTIFICATION_CHANNELS: &[u8] = b"__key";
 /// Something that has happened to a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notification {
+    pub class: NotifyFlags,
     /// The name of the event, such as `lpush`.
     pub event: Cow<'static, str>,
     pub key: Key,
@@ -34,23 +35,26 @@ impl Notification {
         OVERHEAD + self.key.len()
     }
 
-    /// Returns the messages that `flags` ask for.
-    pub fn messages(&self, flags: NotifyFlags) -> impl Iterator<Item = Message> {
+    /// Returns the messages that `flags` ask for. `number` is that of the key's database, as the subscribers see it.
+    pub fn messages(&self, flags: NotifyFlags, number: u8) -> impl Iterator<Item = Message> {
+        let flags = if flags.contains(self.class) { flags } else { NotifyFlags::default() };
         let event = self.event.as_bytes();
         let name = self.key.name();
         let kinds = [
             (NotifyFlags::KEYSPACE, "keyspace", name, event),
             (NotifyFlags::KEYEVENT, "keyevent", event, name),
         ];
-        kinds.into_iter().filter(move |(flag, ..)| flags.contains(*flag)).map(|(_, kind, suffix, payload)| {
-            let channel = [format!("__{kind}@{}__:", self.key.database()).as_bytes(), suffix].concat();
-            Message::new(channel.into(), payload.to_vec().into())
-        })
+        kinds.into_iter().filter(move |(flag, ..)| flags.contains(*flag)).map(
+            move |(_, kind, suffix, payload)| {
+                let channel = [format!("__{kind}@{number}__:").as_bytes(), suffix].concat();
+                Message::new(channel.into(), payload.to_vec().into())
+            },
+        )
     }
 }
 
 /// The value of `notify-keyspace-events`: classes of events, and kinds of channels.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NotifyFlags(pub u16);
 
 impl NotifyFlags {

@@ -4,7 +4,6 @@ use super::command_error::CommandError;
 use super::migrations::TargetState;
 use super::selection::StreamedReply;
 use super::summary::{GroupCounts, GroupUsage, Page};
-use crate::api::SlotSet;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{ChunkLayout, Meta};
@@ -60,8 +59,6 @@ pub enum Reply {
     Page(Box<Page>),
     /// One group's key counts.
     Counts(Box<GroupCounts>),
-    /// The slots in which the flushed database is now empty. The caller must delete the keys in all other slots.
-    Flushed(SlotSet),
     /// The state of a migration on the target group.
     Migration(TargetState),
     /// A boolean from a script. Encoded as `1` or `0` in RESP2.

@@ -38,7 +38,7 @@ impl<'a, 't> Calls<'a, 't> {
         context: &'a Context,
         txn: &'a mut Txn<'t>,
     ) -> Calls<'a, 't> {
-        let scope = ScriptScope { database: script.database, read_only, time_us: None };
+        let scope = ScriptScope { database: script.database, read_only, has_written: false, time_us: None };
         let limits = txn.config().request_limits();
         let arguments = Arguments::default();
         Calls { script, handler, context, txn, scope, limits, arguments, failure: None, has_met_limit: false }

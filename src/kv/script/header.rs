@@ -1,7 +1,8 @@
 //! The first line of a library, such as `#!lua name=jobs`.
 
-use super::{MAX_SOURCE_BYTES, shebang};
+use super::shebang;
 use crate::kv::model::CommandError;
+use crate::kv::model::libraries::MAX_CATALOG_BYTES;
 
 /// Returns the name of the library with this source.
 ///
@@ -9,8 +10,8 @@ use crate::kv::model::CommandError;
 ///
 /// Fails if the source is too long, or its first line is invalid.
 pub fn library_name(source: &[u8]) -> Result<String, CommandError> {
-    if source.len() > MAX_SOURCE_BYTES {
-        return Err(CommandError::limit(format_args!("the library exceeds {MAX_SOURCE_BYTES} bytes")));
+    if source.len() > MAX_CATALOG_BYTES {
+        return Err(CommandError::limit(format_args!("the library exceeds {MAX_CATALOG_BYTES} bytes")));
     }
     let line = shebang(source).ok_or(CommandError::new("ERR Missing library metadata"))?;
     if line.len() == source.len() {

@@ -10,7 +10,9 @@ use std::cell::Cell;
 /// Parses a Redis command whose arguments are separated by spaces.
 pub(super) fn command(line: &str) -> Command {
     let arguments: Vec<_> = line.split_whitespace().map(|word| Bytes::from(word.to_owned())).collect();
-    let Ok(ScriptCall::Command(command)) = parse_script_call(0, &arguments) else { panic!("{line:.80}") };
+    let Ok(ScriptCall::Command { command, .. }) = parse_script_call(0, Default::default(), &arguments) else {
+        panic!("{line:.80}")
+    };
     command
 }
 

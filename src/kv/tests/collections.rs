@@ -87,7 +87,12 @@ fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
             let time = GroupTime { clock: group.clock, wall_offset: 0 };
             let context = BatchContext { elapsed_us, ..BatchContext::at(1, time) };
             let mut batch = group.machine.begin_batch(&*snapshot.view, context);
-            batch.evaluate(&Request::internal(InternalCommand::CleanDatabase(0)), Effort::Heavy).unwrap();
+            batch
+                .evaluate(
+                    &Request::internal(InternalCommand::CleanDatabase { database: 0, payer: 0 }),
+                    Effort::Heavy,
+                )
+                .unwrap();
             let payload = batch.finish().unwrap().payload;
             group.apply(payload.into());
             assert!(group.machine.due(group.clock).iter().any(|step| step.payer() == Some(0)));
@@ -208,24 +213,6 @@ fn large_replies_are_streamed_from_their_snapshot() {
         }
         assert_eq!(found, elements(group.run(command(line))), "{line}");
     }
-}
-
-#[test]
-fn flush_removes_members_and_garbage_but_not_the_uploads_of_other_databases() {
-    let flush = |database| KeyspaceCommand::Flush { database };
-    let mut group = Group::new();
-    group.multi([add("a", 1000), delete("a"), fill_hash("b", 1000)]).unwrap();
-    assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::all()));
-    assert_eq!((garbage(&group), group.machine.publish().counters.unreferenced_bytes), (0, 0));
-
-    let key = Key::new(1, "large".into()).unwrap();
-    let upload = UploadId::default();
-    group.run(add("a", 1));
-    group.run(UploadCommand::put_chunk(key, upload, 0, "x".into()));
-    assert_eq!(group.run(flush(Some(0))), Reply::Flushed(SlotSet::default()));
-    assert_eq!(group.machine.publish().counters.unreferenced, 1);
-    assert_eq!(group.run(flush(None)), Reply::Flushed(SlotSet::all()));
-    assert_eq!(garbage(&group), 0);
 }
 
 #[test]
@@ -452,7 +439,7 @@ fn field_ttls_in_a_large_hash_log_less_than_a_page() {
         assert!(logged < 50 * page_bytes, "{line} logged {logged} bytes");
     }
     group.clock += 1_000_500;
-    group.run(InternalCommand::CleanDatabase(0));
+    group.run(InternalCommand::CleanDatabase { database: 0, payer: 0 });
     assert!((1..page_bytes).contains(&group.entry_bytes), "the expiry logged {} bytes", group.entry_bytes);
     assert_eq!(group.run(command("HLEN hash")), Reply::Integer(1999));
     assert_eq!(garbage(&group), 0);

@@ -102,7 +102,10 @@ impl Transcript {
     fn redis(&mut self, database: u8, line: &str) {
         let args: Vec<Bytes> =
             line.split(' ').map(|arg| arg.replace("LONG", &"X".repeat(300)).into()).collect();
-        let Ok(ScriptCall::Command(command)) = parse_script_call(database, &args) else { panic!("{line}") };
+        let Ok(ScriptCall::Command { command, .. }) = parse_script_call(database, Default::default(), &args)
+        else {
+            panic!("{line}")
+        };
         self.run(line, command);
     }
 }
@@ -168,9 +171,15 @@ fn keyspace() -> Vec<String> {
     }
 
     let spread = DatabasePolicy { revision: (1, 2), layout: Layout::Spread, ..DatabasePolicy::default() };
-    let cache =
-        DatabasePolicy { revision: (1, 3), max_size: Some(1000), evict: true, ..DatabasePolicy::default() };
+    let cache = DatabasePolicy {
+        revision: (1, 3),
+        max_size: Some(1000),
+        evict: crate::api::Eviction::AllKeys,
+        ..DatabasePolicy::default()
+    };
     transcript.run("Policies", migrate(Step::SetPolicies(vec![(0, spread), (5, cache)])));
+    transcript.redis(6, "SET flushed 1");
+    transcript.redis(6, "FLUSHDB");
     transcript.redis(5, "SET large LONGLONG");
     let receipt = Some(receipts::ReceiptId { session: [7; 16], number: 3 });
     let take = StringCommand::GetDelete(Key::new(5, "large".into()).unwrap());

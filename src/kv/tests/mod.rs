@@ -1,18 +1,19 @@
 mod bounded_work;
 mod collections;
 mod disk_format;
+mod flushes;
 mod scripts;
 mod size_limits;
 mod undo;
 
 use super::txn::{Budget, Environment, GroupState, Overlay};
 use super::*;
-use crate::access::{Caller, Role, Tenant};
+use crate::access::{Caller, Databases, Role, Tenant};
 use crate::api::slots::SlotTable;
 use crate::api::{Condition, SlotSet, SlotSpan};
 use crate::encoding::codec::Blob;
 use crate::error::{ErrorCode, Result};
-use crate::kv::model::entry;
+use crate::kv::model::{KeyCount, entry};
 use crate::replica::{
     BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, Position,
     StateMachine as _,
@@ -189,11 +190,13 @@ impl Group {
         assert_eq!(expiring, count(|row| keys::decode_expiry(row).is_some()));
         assert_eq!(sessions, count(|row| keys::decode_session(row).is_some()));
         assert_eq!(unreferenced, count(|row| keys::is_upload(row) || keys::decode_garbage(row).is_some()));
-        assert_eq!(published.databases.total().keys, records as i64);
-        let metas = rows.iter().filter(|(row, _)| keys::record_key(row).is_some());
-        let with_ttl =
-            metas.filter_map(|(_, value)| crate::store::record::decode_meta(value).unwrap().0.expires);
-        assert_eq!(published.databases.total().expiring, with_ttl.count() as i64);
+        let mut total = KeyCount::default();
+        for (key, value) in rows.iter().filter_map(|(row, value)| Some((keys::record_key(row)?, value))) {
+            let (meta, _) = crate::store::record::decode_meta(value).unwrap();
+            total += KeyCount::of_record(key, &meta, published.control.is_dead(key, &meta));
+        }
+        let counted = published.databases.total();
+        assert_eq!(counted - counted.of_database(), total - total.of_database());
         let sizes: DatabaseCounts =
             published.databases.iter().map(|(database, count)| (database, count.sizes())).collect();
         assert_eq!(sizes, verify::recount_sizes(&*self.snapshot().view, &published.slots).unwrap());
@@ -461,7 +464,7 @@ fn watch_detects_a_key_that_was_created_and_deleted() {
 
     let existing = group.watch("other");
     let absent = group.watch("a");
-    group.run(KeyspaceCommand::Flush { database: None });
+    group.run(KeyspaceCommand::Flush(Databases::ALL));
     assert!(!group.holds(&existing) && group.holds(&absent));
     group.run(set("a", "1"));
     group.run(KeyspaceCommand::Clear);
@@ -550,9 +553,10 @@ fn chunks_stay_readable_if_their_deletion_is_lost() {
     group.run(set("a", vec![7; 3 * MIB]));
     let mut view = group.snapshot().view;
     let mut at = group.machine.position();
-    for request in
-        [pipeline([Transaction::single(delete("a"))]), Request::internal(InternalCommand::CleanDatabase(0))]
-    {
+    for request in [
+        pipeline([Transaction::single(delete("a"))]),
+        Request::internal(InternalCommand::CleanDatabase { database: 0, payer: 0 }),
+    ] {
         let time = GroupTime { clock: group.clock, wall_offset: 0 };
         let mut batch = group.machine.begin_batch(&*view, BatchContext::at(group.term, time));
         batch.evaluate(&request, Effort::Heavy).unwrap();
@@ -640,9 +644,6 @@ fn listing_pages_through_database_zero() {
         let listed: Vec<u8> = page.entries.iter().map(|entry| entry.value.as_ref().unwrap()[0]).collect();
         assert_eq!((&listed[..], page.after), (values.as_bytes(), next.map(Blob::from)));
     }
-    assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(3) }), Reply::Flushed(SlotSet::default()));
-    assert_eq!(group.run(KeyspaceCommand::Flush { database: Some(4) }), Reply::Flushed(SlotSet::all()));
-    assert_eq!(group.machine.publish().counters.keys, 4);
 }
 
 fn any_command() -> impl Strategy<Value = Command> {

@@ -15,11 +15,11 @@ fn group_with(real_time: bool, time_us: u64) -> Group {
 }
 
 /// Creates a group whose script time limit does not depend on machine load.
-fn group() -> Group {
+pub(super) fn group() -> Group {
     group_with(false, 500_000)
 }
 
-fn script(source: &str) -> Transaction {
+pub(super) fn script(source: &str) -> Transaction {
     let script = Script::new(source.as_bytes()).unwrap();
     Transaction::single(Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], false))))
 }
@@ -579,7 +579,7 @@ fn a_forbidden_key_aborts_the_script() {
     let caller = Caller::writer_of(0);
     for call in ["'move', 'k', 1", "'copy', 'k', 'k', 'db', 1"] {
         let source = format!("redis.call('set', 'k', 1) pcall(redis.pcall, {call}) return 1");
-        assert!(eval_as(&mut group, caller.clone(), &source).contains("restricted to database"), "{call}");
+        assert!(eval_as(&mut group, caller.clone(), &source).contains("has no database 1"), "{call}");
     }
     assert_eq!(eval_as(&mut group, caller, "return redis.call('keys', '*')"), "[]");
 }
@@ -604,7 +604,7 @@ fn limits_that_redis_lacks_abort_the_script() {
         "local function f(n) if n > 0 then return f(n - 1) end end f(30000)",
         "(('a'):rep(300)):find(('a?'):rep(300))",
         "local t = {} for i = 1, 9000 do t[i] = `'{i}'` end loadstring('return {' .. table.concat(t, ',') .. '}')",
-        "redis.pcall('flushall')",
+        "redis.pcall('lastsave')",
     ];
     assert_aborted(group(), "nothing was written", &attacks);
 }

@@ -1,7 +1,6 @@
 use super::*;
-use crate::access::Databases;
-use crate::api::DatabasePolicy;
 use crate::api::slots::database_slots;
+use crate::api::{DatabasePolicy, Eviction};
 use crate::kv::migration::{Adopt, Step};
 use crate::kv::model::MAX_CLOCK_STEP_MS;
 use crate::kv::types::lock::{LockAction, LockCommand};
@@ -14,7 +13,9 @@ fn commands(lines: &str) -> Vec<Command> {
     let parse = |line: &str| {
         let arguments: Vec<_> =
             line.split(' ').map(|word| Bytes::from(word.replace('#', &"v".repeat(100)))).collect();
-        let Ok(ScriptCall::Command(command)) = parse_script_call(DATABASE, &arguments) else {
+        let Ok(ScriptCall::Command { command, .. }) =
+            parse_script_call(DATABASE, Default::default(), &arguments)
+        else {
             panic!("{line}")
         };
         command
@@ -22,7 +23,8 @@ fn commands(lines: &str) -> Vec<Command> {
     lines.split(';').map(parse).collect()
 }
 
-fn limit(revision: u64, bytes: u64, evict: bool) -> DatabasePolicy {
+fn limit(revision: u64, bytes: u64, evicts: bool) -> DatabasePolicy {
+    let evict = if evicts { Eviction::AllKeys } else { Eviction::Off };
     DatabasePolicy { revision: (1, revision), max_size: Some(bytes), evict, ..DatabasePolicy::default() }
 }
 
@@ -75,8 +77,7 @@ fn full_queue_can_be_drained_but_not_filled() {
         group.attempt(lines).unwrap();
     }
     for _ in 0..10 {
-        group.attempt("RPOPLPUSH wait active;SET lock token").unwrap();
-        group.attempt("DEL active lock").unwrap();
+        group.attempt("RPOP wait").unwrap();
         group.clean_up_after(1000);
     }
     group.attempt("RPUSH wait x").unwrap();
@@ -84,10 +85,70 @@ fn full_queue_can_be_drained_but_not_filled() {
 }
 
 #[test]
+fn full_database_judges_a_script_by_its_first_write() {
+    let mut group = super::scripts::group();
+    group.set_policy(limit(1, 1000, false));
+    let attempt = |group: &mut Group, source: &str| {
+        let source = format!("redis.call('select', {DATABASE}) {source}");
+        group.transact(super::scripts::script(&source)).map(drop).map_err(|error| error.code())
+    };
+    // The write that crosses the limit succeeds, unless it alone exceeds it.
+    group.attempt("RPUSH wait # # # # # # # #").unwrap();
+    assert_eq!(group.attempt("SET a ######;SET b ######"), Err(ErrorCode::DatabaseFull));
+    group.attempt("SET a ######").unwrap();
+    let take = "redis.call('rpoplpush', 'wait', 'active') redis.call('set', 'lock', 'token')";
+    assert_eq!(attempt(&mut group, take), Err(ErrorCode::DatabaseFull));
+
+    // A new policy with the same limit does not renew the headroom, which is a quarter of it.
+    let finish = "redis.call('del', 'lock') redis.call('rpush', 'done', string.rep('x', 100))";
+    for revision in 2..4 {
+        attempt(&mut group, finish).unwrap();
+        group.set_policy(limit(revision, 1000, false));
+    }
+    assert_eq!(attempt(&mut group, finish), Err(ErrorCode::DatabaseFull));
+}
+
+#[test]
+fn volatile_cache_evicts_only_keys_with_a_ttl() {
+    let mut group = Group::new();
+    group.set_policy(DatabasePolicy { evict: Eviction::Volatile, ..limit(1, 2000, true) });
+    group.attempt("SADD tag item;HSETEX fields EX 9000 FIELDS 1 f v;SET hot 1 EX 9000").unwrap();
+    for number in 0..100 {
+        assert_ne!(group.run(commands("GET hot").remove(0)), Reply::Nil);
+        group.attempt(&format!("SET item{number} # EX 9000")).unwrap();
+    }
+    group.fill("kept", 18);
+    assert_eq!(group.attempt("SET more #"), Err(ErrorCode::DatabaseFull));
+    assert_eq!(group.report().keys, 20);
+}
+
+#[test]
+fn sweep_takes_fresh_keys_only_after_a_second() {
+    let mut group = Group::with_config(Config { step_rows: 1, ..Config::default() });
+    for batch in 0..40 {
+        let pairs: String = (0..100).map(|number| format!(" {batch:02}:{number:02} 1")).collect();
+        group.attempt(&format!("MSET{pairs}")).unwrap();
+    }
+    let bytes = group.report().bytes;
+    group.set_policy(limit(1, bytes - 1, true));
+    let step =
+        |group: &mut Group| group.run(InternalCommand::CleanDatabase { database: DATABASE, payer: DATABASE });
+    for _ in 0..5 {
+        step(&mut group);
+    }
+    assert_eq!(group.report().evicted_keys, 0);
+    group.clock += 1000;
+    step(&mut group);
+    step(&mut group);
+    assert_eq!(group.run(commands("EXISTS 00:00").remove(0)), Reply::Integer(0));
+}
+
+#[test]
 fn empty_elements_count_towards_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 150, false));
     let push_empty_elements = format!("RPUSH list{}", " ".repeat(100));
+    group.attempt(&push_empty_elements).unwrap();
     group.attempt(&push_empty_elements).unwrap();
     assert_eq!(group.attempt(&push_empty_elements), Err(ErrorCode::DatabaseFull));
     group.check_counts();
@@ -154,15 +215,14 @@ fn expired_keys_make_room_for_a_write_whatever_a_neighbor_has_to_expire() {
         group.attempt(&format!("SET a{number} # PX 20")).unwrap();
     }
     let write = pipeline([Transaction::atomic(commands("SET b ########"))]);
+    group.attempt("SET crossing # PX 20").unwrap();
     assert_eq!(group.submit(&write).into_reply().unwrap_err().code(), ErrorCode::DatabaseFull);
 
     // No cleanup runs. The writer is told to repeat the write after each step of expiry.
     group.clock += 20;
-    for _ in 0..2 {
-        assert!(matches!(group.submit(&write).stop, Some(Stop::Throttled)));
-    }
+    assert!(matches!(group.submit(&write).stop, Some(Stop::Throttled)));
     group.submit(&write).into_reply().unwrap();
-    assert_eq!(group.report().keys, 1);
+    assert_eq!(group.report().keys, 6);
     assert_eq!(group.machine.publish().databases.get(0).keys, 100);
 }
 
@@ -254,7 +314,7 @@ fn newest_policy_survives_a_stale_view_and_a_clear() {
     group.set_policy(limit(2, 150, false));
     group.set_policy(limit(1, 150, true));
     group.run(KeyspaceCommand::Clear);
-    group.attempt("SET a #").unwrap();
+    group.fill("a", 2);
     assert_eq!(group.attempt("SET b #"), Err(ErrorCode::DatabaseFull));
 }
 

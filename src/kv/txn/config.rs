@@ -227,6 +227,8 @@ pub struct ScriptScope {
     pub database: u8,
     /// Whether commands that write are rejected.
     pub read_only: bool,
+    /// Whether it has called a command that writes.
+    pub has_written: bool,
     /// The result of the first `TIME`, in Unix microseconds. As in Redis, the time stands still during a script.
     pub time_us: Option<u64>,
 }

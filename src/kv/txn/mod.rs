@@ -31,7 +31,7 @@ pub use published::{Published, head};
 pub use reclaim::expiry::ExpiryCursors;
 pub use records::{KeyEntry, is_expired, store_plain};
 
-use super::model::entry::{Change, Instruction};
+use super::model::entry::{Change, Flush, FlushCause, Instruction};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
     ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, KeyCount, Message, Notification,
@@ -136,9 +136,12 @@ pub struct Txn<'a> {
     pub may_stream: bool,
     /// Whether the transaction adds data, as opposed to only removing data or changing metadata.
     grows: bool,
+    /// Whether a full Redis would refuse the transaction.
+    is_refused_when_full: bool,
     /// Set while lookups count as hits and misses. It holds the address of the key that was counted last, because a
     /// command may look a key up repeatedly.
     last_counted: Option<usize>,
+    /// The events that any client wants.
     notify_flags: NotifyFlags,
     /// The ID of the [lock](crate::kv::model::Lock) that the transaction has claimed.
     pub held_lock: Option<u64>,
@@ -173,10 +176,13 @@ impl<'a> Txn<'a> {
             inlines_values: false,
             may_stream: false,
             grows: false,
+            is_refused_when_full: false,
             last_counted: None,
             held_lock: None,
             footprint: None,
-            notify_flags: NotifyFlags(environment.applied.config.notify_flags.load(Ordering::Relaxed)),
+            notify_flags: NotifyFlags(
+                environment.applied.config.notify_flags.load(Ordering::Relaxed) | state.control.notify_flags,
+            ),
         }
     }
 
@@ -636,11 +642,23 @@ impl<'a> Txn<'a> {
     /// Logs a keyspace notification, if the events of `class` are enabled.
     #[inline]
     pub fn notify(&mut self, class: NotifyFlags, event: &'static str, key: &[u8]) -> Result<(), Failure> {
-        if self.notify_flags.selects(class) { self.log_notification(event, key) } else { Ok(()) }
+        if self.notify_flags.selects(class) { self.log_notification(class, event, key) } else { Ok(()) }
     }
 
-    fn log_notification(&mut self, event: &'static str, key: &[u8]) -> Result<(), Failure> {
+    fn log_notification(
+        &mut self,
+        class: NotifyFlags,
+        event: &'static str,
+        key: &[u8],
+    ) -> Result<(), Failure> {
+        let application = self.control().application_of(split_database(key).0);
+        let own = NotifyFlags(self.control().policy(application).notify_flags);
+        let shared = NotifyFlags(self.config().notify_flags.load(Ordering::Relaxed));
+        if !own.selects(class) && !shared.selects(class) {
+            return Ok(());
+        }
         self.overlay.push_notification(Notification {
+            class,
             event: event.into(),
             key: Key::from_stored(key.to_vec().into())?,
         });
@@ -680,13 +698,22 @@ impl<'a> Txn<'a> {
     /// Marks the transaction as adding data, so that it is rejected if the disk is nearly full.
     pub fn require_disk_space(&mut self) {
         self.grows = true;
+        self.is_refused_when_full = true;
+    }
+
+    /// Runs a call of a script. A full Redis refuses only the first write of a script, which the caller tells with `is_refused`.
+    pub fn with_refusal_when_full<T>(&mut self, is_refused: bool, call: impl FnOnce(&mut Self) -> T) -> T {
+        let before = self.is_refused_when_full;
+        let result = call(self);
+        self.is_refused_when_full = before || is_refused;
+        result
     }
 
     /// Runs `action`, which only moves data, so that it is not rejected if the disk is nearly full.
     pub fn without_growth<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
-        let grows = self.grows;
+        let before = (self.grows, self.is_refused_when_full);
         let result = action(self);
-        self.grows = grows;
+        (self.grows, self.is_refused_when_full) = before;
         result
     }
 
@@ -704,9 +731,15 @@ impl<'a> Txn<'a> {
         };
         self.migrations_mut().mark_purged();
         self.control_mut().cleared_at = index + 1;
+        self.control_mut().floors.clear();
         let counts = self.database_counts();
         let removed = counts.iter().map(|(database, count)| (database, count.keys.unsigned_abs()));
-        self.push_instruction(Instruction::Flushed(removed.collect()));
+        self.push_instruction(Instruction::Flush(Box::new(Flush {
+            cause: FlushCause::Clear,
+            counts: removed.filter(|(_, keys)| *keys > 0).collect(),
+            slots: self.slots().assigned_slots(),
+            version: self.counters().version,
+        })));
         self.push_instruction(Instruction::Clear);
     }
 

@@ -343,6 +343,11 @@ impl Overlay {
         self.replaced_pages.push((row, replaced));
     }
 
+    /// Returns the instructions of the current transaction.
+    pub fn pending_instructions(&self) -> &[Instruction] {
+        &self.instructions[self.committed.instructions..]
+    }
+
     /// Returns the number of rows that the current transaction has written.
     pub fn pending_row_count(&self) -> u64 {
         self.sizes.pending_rows
@@ -444,12 +449,11 @@ impl Overlay {
             self.writes.push(moved);
         }
         self.sizes.superseded_bytes = 0;
-        // Size limits need to know whether anything has shrunk.
-        let mut deltas = BTreeMap::<(u16, bool), KeyCount>::new();
+        let mut deltas = BTreeMap::<u16, KeyCount>::new();
         for (slot, delta) in self.count_deltas.drain(self.committed.count_deltas..) {
-            *deltas.entry((slot, delta.bytes < 0)).or_default() += delta;
+            *deltas.entry(slot).or_default() += delta;
         }
-        self.count_deltas.extend(deltas.into_iter().map(|((slot, _), delta)| (slot, delta)));
+        self.count_deltas.extend(deltas);
     }
 
     /// Discards the current transaction.

@@ -1,7 +1,8 @@
 //! Sets the policies of databases, and enforces their size limits.
 //!
 //! A transaction is judged by its net effect on each database, after its last command. One that does not grow a
-//! database is always admitted.
+//! database is always admitted. As in Redis, so is the one that crosses the limit. Beyond the limit, those with the flag
+//! `denyoom` are refused, and the others share a small headroom.
 
 use super::Txn;
 use crate::api::DatabasePolicy;
@@ -34,12 +35,22 @@ impl Txn<'_> {
         let count = self.count_of(database);
         let state = self.control_mut().databases.entry(database).or_default();
         let has_new_owner = policy.dropping || policy.generation != state.policy.generation;
-        state.policy = policy;
-        state.excess = state.overshoot(count);
+        let old = std::mem::replace(&mut state.policy, policy);
+        // A client can change the notifications, which must not renew its headroom.
+        if (old.max_size, old.evict) != (policy.max_size, policy.evict) {
+            state.excess = state.overshoot(count);
+        }
+        self.update_notify_flags();
         if has_new_owner {
             self.reset_statistics(database);
         }
         self.prepare_for_eviction(database);
+    }
+
+    fn update_notify_flags(&mut self) {
+        let control = self.control_mut();
+        control.notify_flags =
+            control.databases.values().fold(0, |union, state| union | state.policy.notify_flags);
     }
 
     /// Sets the numbers of evicted and expired keys to 0.
@@ -62,6 +73,7 @@ impl Txn<'_> {
         let known = self.control().policy(database);
         self.control_mut().databases.insert(database, state);
         self.set_policy(database, known);
+        self.update_notify_flags();
     }
 
     /// Returns the count of `database`, including this transaction's changes.
@@ -104,7 +116,7 @@ impl Txn<'_> {
                 return Err(Failure::Throttled);
             }
             // The end of an upload adds nothing to the size, but may need eviction.
-            if change.bytes <= 0 && !(state.policy.evict && change.key_bytes() > 0) {
+            if change.bytes <= 0 && !(state.policy.evict.is_on() && change.key_bytes() > 0) {
                 continue;
             }
             if state.policy.dropping {
@@ -122,12 +134,11 @@ impl Txn<'_> {
             let overshoot = state.overshoot(count);
             if is_exempt() {
                 self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
-            } else if !state.policy.evict {
-                if overshoot > state.headroom() || !self.consumes(database, change) {
-                    shortages.push(Shortage::Full { database, missing_bytes: overshoot });
-                    return Err(self.database_full(database, "the data", "delete keys"));
-                }
-            } else if upload_bytes > state.limit() || self.has_written_more_than(database, state.limit())? {
+            } else if upload_bytes > state.limit() {
+                return Err(self.database_full(database, "the value alone", "store a smaller one"));
+            } else if !state.evicts(count) {
+                self.check_growth_beyond_limit(database, change, upload_bytes, shortages)?;
+            } else if self.has_written_more_than(database, state.limit())? {
                 return Err(self.database_full(database, "the value alone", "store a smaller one"));
             } else if change.uploading > 0 && count.uploading.unsigned_abs() > state.limit() {
                 return Err(self.database_full(database, "the values being uploaded", "upload less"));
@@ -141,18 +152,36 @@ impl Txn<'_> {
         Ok(())
     }
 
+    /// Checks a `change` that leaves `database` beyond its limit, with nothing to evict.
+    fn check_growth_beyond_limit(
+        &mut self,
+        database: u8,
+        change: KeyCount,
+        upload_bytes: u64,
+        shortages: &mut Vec<Shortage>,
+    ) -> Result<(), Failure> {
+        let Some(state) = self.limited(database) else { return Ok(()) };
+        let count = self.count_of(database);
+        let overshoot = count.bytes.unsigned_abs().saturating_sub(state.limit());
+        // The steps of an upload are one write.
+        let added = change.bytes.unsigned_abs().max(upload_bytes.min(count.uploading.unsigned_abs()));
+        let is_crossing = overshoot <= added && added <= state.limit();
+        if is_crossing {
+            if overshoot > state.headroom() / 2 {
+                self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
+            }
+        } else if self.is_refused_when_full || overshoot > state.excess + state.headroom() {
+            shortages
+                .push(Shortage::Full { database, missing_bytes: overshoot.saturating_sub(added).max(1) });
+            return Err(self.database_full(database, "the data", "delete keys"));
+        }
+        Ok(())
+    }
+
     /// Returns whether the deleted values of `database` take more space than its limit. Writers then wait for cleanup.
     pub(super) fn has_too_much_garbage(&mut self, database: u8) -> bool {
         let garbage = self.count_of(database).garbage.unsigned_abs();
         self.limited(database).is_some_and(|state| garbage > state.limit().max(MIN_GARBAGE_BYTES))
-    }
-
-    /// Returns whether the transaction takes something out of a key of `database`, or only keeps the books of a key,
-    /// as `XREADGROUP` does.
-    fn consumes(&self, database: u8, change: KeyCount) -> bool {
-        let has_removed =
-            self.overlay.pending_deltas().any(|(other, delta)| other == database && delta.bytes < 0);
-        has_removed || !self.grows && change.keys == 0
     }
 
     /// Returns whether the transaction has written a key of `database` that takes more than `bytes`.

@@ -35,6 +35,11 @@ pub struct Published {
 }
 
 impl Published {
+    /// Returns the number of records that are not dead, including those of slots that are being imported or purged.
+    pub fn live_records(&self) -> u64 {
+        self.counters.keys.saturating_sub(self.databases.total().dead.unsigned_abs())
+    }
+
     /// Describes the databases that have data or a policy in the group's slots, sorted by number.
     pub fn database_reports(&self) -> Vec<DatabaseReport> {
         let counts = &self.databases;
@@ -42,9 +47,11 @@ impl Published {
         numbers.extend(self.control.databases.keys().filter(|number| owns_part_of(&self.slots, **number)));
         let describe = |number| {
             let count = counts.get(number);
+            // A drop is complete once the next owner of the number inherits no rows.
+            let dead = if self.control.policy(number).dropping { count.dead } else { 0 };
             DatabaseReport {
                 number,
-                keys: count.keys.unsigned_abs(),
+                keys: (count.keys + dead).unsigned_abs(),
                 bytes: count.bytes.unsigned_abs(),
                 evicted_keys: count.evicted.unsigned_abs(),
                 revision: self.control.policy(number).revision,

@@ -47,9 +47,10 @@ enum Body {
 pub struct KeyEntry<'k> {
     key: &'k Key,
     row: RowKey,
-    /// The record, even if it has expired.
+    /// The record, even if it has expired or is dead.
     stored: Option<Stored>,
-    expired: bool,
+    /// Whether the record has expired or is dead.
+    is_hidden: bool,
 }
 
 impl<'k> KeyEntry<'k> {
@@ -122,7 +123,7 @@ impl<'k> KeyEntry<'k> {
     }
 
     fn live(&self) -> Option<&Stored> {
-        if self.expired { None } else { self.stored.as_ref() }
+        if self.is_hidden { None } else { self.stored.as_ref() }
     }
 }
 
@@ -132,9 +133,12 @@ pub fn is_expired(meta: &Meta, clock: u64) -> bool {
 }
 
 impl Txn<'_> {
-    /// Returns whether a record has expired. If the log does not show that yet, it will have to.
+    /// Returns whether a record is dead or has expired. If the log does not show the expiry yet, it will have to.
     #[inline]
-    pub fn has_expired(&self, meta: &Meta) -> bool {
+    pub fn is_hidden(&self, key: &[u8], meta: &Meta) -> bool {
+        if self.control().is_dead(key, meta) {
+            return true;
+        }
         let expired = is_expired(meta, self.now()) && self.held_lock.is_none();
         if expired && !is_expired(meta, self.logged_clock()) {
             self.environment.saw_unlogged_expiry.set(true);
@@ -153,16 +157,16 @@ impl Txn<'_> {
         self.check_access(key)?;
         let row = keys::record_inline(key);
         let stored = self.load(&row)?;
-        let expired = stored.as_ref().is_some_and(|stored| self.has_expired(&stored.meta));
+        let is_hidden = stored.as_ref().is_some_and(|stored| self.is_hidden(key, &stored.meta));
         if let Some(last) = &mut self.last_counted
             && std::mem::replace(last, key.as_ptr().addr()) != key.as_ptr().addr()
         {
-            self.budget.count_lookup(stored.is_some() && !expired);
+            self.budget.count_lookup(stored.is_some() && !is_hidden);
             if self.environment.applied.evictor.is_active() && stored.is_some() {
                 self.remember_read(key);
             }
         }
-        Ok(KeyEntry { key, row, stored, expired })
+        Ok(KeyEntry { key, row, stored, is_hidden })
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
@@ -305,7 +309,7 @@ impl Txn<'_> {
     /// Reads the value of a key that a listing has found, without an access check and even if it has expired.
     pub fn read_listed(&self, key: &Key) -> Result<Blob, Failure> {
         let row = keys::record_inline(key);
-        self.read_value(&KeyEntry { key, stored: self.load(&row)?, row, expired: false })
+        self.read_value(&KeyEntry { key, stored: self.load(&row)?, row, is_hidden: false })
     }
 
     /// Whether the key exists and has the value `expected`.
@@ -318,7 +322,7 @@ impl Txn<'_> {
     pub fn bytes_reply(&mut self, entry: KeyEntry<'_>) -> Result<Reply, Failure> {
         match entry.stored {
             Some(Stored { meta: ref meta @ Meta { chunks: None, collection: None, .. }, body, .. })
-                if !entry.expired =>
+                if !entry.is_hidden =>
             {
                 self.charge_reply(meta.size)?;
                 self.read_body(meta, body).map(Reply::Bytes)
@@ -336,7 +340,7 @@ impl Txn<'_> {
         if blocks::is_block_string(&entry) {
             return blocks::value_reply(self, &entry, 0..entry.size());
         }
-        if entry.expired {
+        if entry.is_hidden {
             return Ok(Reply::Nil);
         }
         let Some(Stored { meta, body, .. }) = entry.stored else {
@@ -492,15 +496,23 @@ impl Txn<'_> {
     /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, entry: &KeyEntry<'_>, change: Change) -> Result<bool, Failure> {
         if let Some(stored) = &entry.stored {
-            self.delete_record(entry.key, stored, if entry.expired { Change::Expired } else { change })?;
+            self.delete_record(entry.key, stored, if entry.is_hidden { Change::Expired } else { change })?;
         }
         Ok(entry.exists())
     }
 
-    /// Deletes a record and releases its chunks or members.
+    /// Deletes a record and releases its chunks or members. A dead record goes without an event, and despite any lock.
     pub fn delete_record(&mut self, key: &[u8], stored: &Stored, change: Change) -> Result<(), Failure> {
-        self.check_lock(key)?;
         self.next_version();
+        if self.control().is_dead(key, &stored.meta) {
+            // A client may be watching the key since before it was created.
+            if let Some(deletions) = &mut self.deletions {
+                deletions.record(key, stored.meta.version);
+            }
+            self.release_parts(key, stored)?;
+            return self.remove_record(key, &stored.meta, None);
+        }
+        self.check_lock(key)?;
         self.release_parts(key, stored)?;
         if change == Change::Expired {
             self.record_expiry(key, &stored.meta)?;
@@ -596,8 +608,9 @@ impl Txn<'_> {
         if let Some(old) = &entry.stored {
             self.release_parts(entry.key, old)?;
         }
-        if entry.expired
+        if entry.is_hidden
             && let Some(old) = entry.stored_meta()
+            && !self.control().is_dead(entry.key, old)
         {
             self.record_expiry(entry.key, old)?;
         }
@@ -649,27 +662,23 @@ impl Txn<'_> {
         old: Option<&Meta>,
         new: Option<&Meta>,
     ) -> Result<(), Failure> {
-        let expires = |meta: Option<&Meta>| meta?.expires;
-        let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
-        let size = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.logical_size());
-        let has_field_ttls = |meta: Option<&Meta>| meta.is_some_and(|meta| meta.field_expiry.is_some());
-        let delta = KeyCount {
-            keys: i64::from(new.is_some()) - i64::from(old.is_some()),
-            expiring: i64::from(expires(new).is_some()) - i64::from(expires(old).is_some()),
-            bytes: size(new) as i64 - size(old) as i64,
-            with_field_ttls: i64::from(has_field_ttls(new)) - i64::from(has_field_ttls(old)),
-            ..KeyCount::default()
+        let count = |meta: Option<&Meta>| {
+            meta.map_or_else(KeyCount::default, |meta| {
+                KeyCount::of_record(key, meta, self.control().is_dead(key, meta))
+            })
         };
+        let delta = count(new) - count(old);
+        let bytes = |meta: Option<&Meta>| meta.map_or(0, |meta| key.len() as u64 + meta.stored_size());
         let was_due = old.and_then(Meta::due_at);
         let due = new.and_then(Meta::due_at);
         let counters = self.counters_mut();
-        counters.keys = counters.keys.saturating_add_signed(delta.keys);
+        counters.keys = counters.keys.saturating_add_signed(delta.keys + delta.dead);
         counters.expiring =
             (counters.expiring + u64::from(due.is_some())).saturating_sub(was_due.is_some().into());
         counters.bytes = (counters.bytes + bytes(new)).saturating_sub(bytes(old));
         if delta != delta.of_database() {
             self.overlay.count_deltas.push((slot(key), delta));
-        } else if delta.bytes != 0 {
+        } else if delta.bytes != 0 || delta.dead != 0 {
             // Sizes are kept by database, so the key need not be hashed.
             self.count_for_database(split_database(key).0, delta);
         }

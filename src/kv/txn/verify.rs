@@ -243,13 +243,16 @@ pub fn count_leaked_rows(
 #[cfg(feature = "internals")]
 pub fn recount_sizes(view: &dyn View, slots: &SlotTable) -> Result<crate::kv::model::DatabaseCounts> {
     use super::strings::chunks::Upload;
-    use crate::kv::model::{DatabaseCounts, KeyCount};
+    use crate::kv::model::{ControlState, DatabaseCounts, KeyCount};
+    let control = view.get(&keys::CONTROL_ROW)?.map(|row| ControlState::decode(&row)).transpose()?;
+    let control = control.unwrap_or_default();
     let mut sizes = DatabaseCounts::default();
     for (from, to) in [keys::RECORDS, keys::UPLOADS, keys::GARBAGE_ROWS] {
         let visit = |row: &[u8], value: &[u8]| {
             let mut size = KeyCount::default();
             if let Some(key) = keys::record_key(row) {
-                size.bytes = key.len() as i64 + record::decode_meta(value)?.0.logical_size() as i64;
+                let (meta, _) = record::decode_meta(value)?;
+                size = KeyCount::of_record(key, &meta, control.is_dead(key, &meta)).sizes();
             } else if keys::decode_garbage(row).is_some() {
                 size = Garbage::decode(value)?.count();
             } else {

@@ -1,11 +1,12 @@
 //! Typed access to the arguments of a request.
 
 use super::ttl::Expiry;
-use crate::access::Tenant;
+use crate::access::{Numbering, Tenant};
+use crate::api::MAX_SUB_DATABASE;
 use crate::api::slots::DATABASE_COUNT;
 use crate::encoding::codec::Blob;
 use crate::kv::model::number::{parse_double, parse_integer};
-use crate::kv::model::{CommandError, Key};
+use crate::kv::model::{CommandError, CommandErrorKind, Key};
 use crate::kv::txn::collection::hashed::ScanOptions;
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -22,6 +23,8 @@ pub(crate) struct Args<'a> {
     arguments: &'a [Bytes],
     /// The database that keys refer to.
     pub(crate) database: u8,
+    /// What the numbers of databases among the arguments mean.
+    pub(crate) numbering: Numbering,
     /// The client's token, which owns the scripts that it loads.
     pub(crate) tenant: Tenant,
     /// Whether the request is allowed to load or run a script.
@@ -72,6 +75,17 @@ pub(crate) fn wrong_arity(command: &str) -> CommandError {
     format!("ERR wrong number of arguments for '{command}' command").into()
 }
 
+/// The error for a `number` that the tokens of the database `name` do not have.
+pub(crate) fn missing_database(name: &str, number: u8) -> CommandError {
+    let advice = if number <= MAX_SUB_DATABASE {
+        format!("an admin can add it with `catstore database create {name}/{number}`")
+    } else {
+        format!("its own is number 0, and further ones go up to {MAX_SUB_DATABASE}")
+    };
+    CommandError::from(format!("NOPERM this token has no database {number}; {advice}"))
+        .with_kind(CommandErrorKind::Forbidden)
+}
+
 impl<'a> Args<'a> {
     pub(crate) fn new(
         arguments: &'a [Bytes],
@@ -79,7 +93,7 @@ impl<'a> Args<'a> {
         tenant: Tenant,
         allows_scripts: bool,
     ) -> Args<'a> {
-        Args { arguments, database, tenant, allows_scripts, is_replicated: false, now_ms: || EARLIEST_NOW_MS }
+        Args { tenant, allows_scripts, ..Args::in_script(arguments, database) }
     }
 
     pub(crate) fn with_clock(self, now_ms: fn() -> u64) -> Args<'a> {
@@ -91,6 +105,10 @@ impl<'a> Args<'a> {
         (self.now_ms)() as i64
     }
 
+    pub(crate) fn with_numbering(self, numbering: Numbering) -> Args<'a> {
+        Args { numbering, ..self }
+    }
+
     pub(crate) fn in_database(self, database: u8) -> Args<'a> {
         Args { database, ..self }
     }
@@ -100,6 +118,7 @@ impl<'a> Args<'a> {
         Args {
             arguments,
             database,
+            numbering: Numbering::default(),
             tenant: Tenant::ADMIN,
             allows_scripts: false,
             is_replicated: false,
@@ -183,10 +202,16 @@ impl<'a> Args<'a> {
         }
     }
 
-    /// Parses the argument at `index` as a database number.
+    /// Parses the argument at `index` as the number of a database, as the client sees it.
+    pub(crate) fn database_number_at(&self, index: usize) -> Result<u8, CommandError> {
+        let number = u8::try_from(self.integer(index)?).ok().filter(|number| *number < DATABASE_COUNT);
+        number.ok_or(CommandError::new("ERR DB index is out of range"))
+    }
+
+    /// Returns the database that the argument at `index` refers to.
     pub(crate) fn database_at(&self, index: usize) -> Result<u8, CommandError> {
-        let database = u8::try_from(self.integer(index)?).ok().filter(|database| *database < DATABASE_COUNT);
-        database.ok_or(CommandError::new("ERR DB index is out of range"))
+        let number = self.database_number_at(index)?;
+        self.numbering.database(number).ok_or_else(|| missing_database("NAME", number))
     }
 
     /// Parses the argument at `index` as an expiry time, which may be in the past.

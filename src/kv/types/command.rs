@@ -16,7 +16,7 @@ use super::stream::StreamCommand;
 use super::string::{Set, StringCommand};
 use super::undo::UndoCommand;
 use super::upload::UploadCommand;
-use crate::kv::model::{Failure, Key, Keys, Reply};
+use crate::kv::model::{Failure, Key, Keys, Reply, first_slot};
 use crate::kv::script::Script;
 use crate::kv::txn::Txn;
 use crate::kv::txn::clients::receipts::{self, ReceiptId};
@@ -83,13 +83,14 @@ impl Command {
     }
 
     /// Returns the slots that determine which group runs the command: the slot of each key and, for a script, a
-    /// library or a lock, the slot of its database.
+    /// library, a flush or a lock, the slot of its database.
     pub fn slots(&self) -> impl Iterator<Item = u16> {
         let database = match self {
             Command::Script(script) => script.database_slot(),
             Command::Lock(lock) => Some(lock.slot()),
             Command::Function(command) => command.slot(),
             Command::Keyspace(KeyspaceCommand::Restore(command)) => command.slot(),
+            Command::Keyspace(KeyspaceCommand::FlushWhole(databases)) => Some(first_slot(databases.first())),
             _ => None,
         };
         self.keys().into_iter().map(Key::slot).chain(database)

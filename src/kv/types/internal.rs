@@ -13,7 +13,11 @@ pub enum InternalCommand {
     /// Removes a bounded number of old sessions, and logs the clock now and then. Replies whether more remain.
     Cleanup,
     /// Removes a bounded number of the expired, evicted and unreferenced rows of a database. Replies whether more remain.
-    CleanDatabase(u8),
+    CleanDatabase {
+        database: u8,
+        /// The database that pays for the step: the parent of a sub-database, or else the same.
+        payer: u8,
+    },
     /// Records the current time in the log. Replies `OK`.
     LogClock,
     /// Makes replicas compute a digest of their rows as of this entry. Replies `OK`.
@@ -33,7 +37,9 @@ impl InternalCommand {
     /// Returns whether the command needs a log entry of its own.
     pub(crate) fn is_exclusive(&self) -> bool {
         match self {
-            InternalCommand::Cleanup | InternalCommand::CleanDatabase(_) | InternalCommand::LogClock => false,
+            InternalCommand::Cleanup | InternalCommand::CleanDatabase { .. } | InternalCommand::LogClock => {
+                false
+            }
             InternalCommand::Digest { .. }
             | InternalCommand::Migration(_)
             | InternalCommand::MarkWhole(_) => true,
@@ -43,7 +49,7 @@ impl InternalCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             InternalCommand::Cleanup => return cleanup::clean_group(txn).map(Reply::from_bool),
-            InternalCommand::CleanDatabase(database) => {
+            InternalCommand::CleanDatabase { database, .. } => {
                 return cleanup::clean_database(txn, *database).map(Reply::from_bool);
             }
             InternalCommand::LogClock => txn.log_clock(),

@@ -68,8 +68,6 @@ pub(super) const COMMANDS: &[CommandSpec] = &[
 pub enum KeyCommand {
     /// `DEL` and `UNLINK`. Replies with the number of keys that existed.
     Delete(Vec<Key>),
-    /// A step of a flush. Like `Delete`, but without notifications.
-    Discard(Vec<Key>),
     /// HTTP `DELETE`. Replies 1 if the key was deleted, 0 if it does not exist, or [`Reply::ConditionFailed`].
     DeleteIf {
         key: Key,
@@ -197,9 +195,7 @@ impl KeyCommand {
             Self::Sort(sort) => sort.keys(),
             Self::Restore(restore) => smallvec![&restore.key],
             Self::Page(query) => smallvec![&query.key],
-            Self::Delete(keys) | Self::Discard(keys) | Self::Exists(keys) | Self::Versions(keys) => {
-                keys.iter().collect()
-            }
+            Self::Delete(keys) | Self::Exists(keys) | Self::Versions(keys) => keys.iter().collect(),
             Self::Rename { from, to, .. } | Self::Move { from, to } | Self::Copy { from, to, .. } => {
                 smallvec![from, to]
             }
@@ -221,7 +217,6 @@ impl KeyCommand {
             | Self::Ttl { .. } => true,
             Self::Sort(sort) => sort.destination.is_none(),
             Self::Delete(_)
-            | Self::Discard(_)
             | Self::DeleteIf { .. }
             | Self::BatchDelete(_)
             | Self::Expire { .. }
@@ -236,7 +231,7 @@ impl KeyCommand {
 
     pub(crate) fn gather(&self) -> Option<Gather> {
         match self {
-            Self::Delete(_) | Self::Discard(_) | Self::Exists(_) => Some(Gather::Sum),
+            Self::Delete(_) | Self::Exists(_) => Some(Gather::Sum),
             Self::Versions(_) => Some(Gather::Concatenate),
             _ => None,
         }
@@ -245,7 +240,6 @@ impl KeyCommand {
     pub(crate) fn split(&self) -> Vec<Command> {
         let (keys, variant): (_, fn(Vec<Key>) -> Self) = match self {
             Self::Delete(keys) => (keys, Self::Delete),
-            Self::Discard(keys) => (keys, Self::Discard),
             Self::Exists(keys) => (keys, Self::Exists),
             Self::Versions(keys) => (keys, Self::Versions),
             _ => return vec![self.clone().into()],
@@ -256,7 +250,6 @@ impl KeyCommand {
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Self::Delete(keys) => count(keys, |key| delete(txn, key)),
-            Self::Discard(keys) => txn.without_notifications(|txn| count(keys, |key| delete(txn, key))),
             Self::DeleteIf { key, condition } => delete_if(txn, key, *condition),
             Self::BatchDelete(key) => batch_delete(txn, key),
             Self::Exists(keys) => count(keys, |key| Ok(txn.lookup(key)?.exists())),

@@ -4,13 +4,18 @@
 //! that it covers.
 
 use super::archive::HoldCommand;
+use super::args::{Args, SYNTAX};
 use super::restore::RestoreCommand;
 use super::usage::UsageQuery;
+use crate::access::Databases;
 use crate::api::SlotSet;
-use crate::api::slots::{DATABASE_MARKER, database_of_prefix, slot, slots_in};
+use crate::api::slots::{DATABASE_MARKER, database_of_prefix, database_slots, slot, slots_in};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::{DatabaseCounts, Failure, GroupCounts, Key, ListEntry, Page, Reply};
+use crate::kv::model::entry::FlushCause;
+use crate::kv::model::{
+    CommandError, DatabaseCounts, Failure, GroupCounts, Key, ListEntry, Page, Reply, cross_slot, first_slot,
+};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
@@ -23,9 +28,6 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
 const MAX_SCANNED_ROWS: usize = 100_000;
 const MAX_SCANNED_BYTES: usize = 16 << 20;
-/// A flush does not call `Txn::clear` if there are more sessions than this, because clearing the group copies two
-/// rows per session.
-const MAX_SESSIONS_FOR_CLEAR: u64 = 50_000;
 
 /// A command that is addressed to a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -34,12 +36,11 @@ pub enum KeyspaceCommand {
     List(ListQuery),
     /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See [`visible_counts`].
     Count(SlotSet),
-    /// Empties a database if that is possible without visiting its keys. Replies with [`Reply::Flushed`].
-    Flush {
-        /// The database, or `None` for all of them.
-        database: Option<u8>,
-    },
-    /// Removes all keys. Replies with the number of keys removed.
+    /// Removes the keys that the group owns of these databases. Replies like `Count`.
+    Flush(Databases),
+    /// A flush in `MULTI` or a script. Like `Flush`, but needs all of the databases in one group, and replies `OK`.
+    FlushWhole(Databases),
+    /// Removes all keys and uploads. Replies like `Count`, with the keys that were removed.
     Clear,
     /// Replies with [`Reply::Head`], the current position from which a watch can start.
     Head,
@@ -69,7 +70,7 @@ impl KeyspaceCommand {
     pub(crate) fn is_read(&self) -> bool {
         match self {
             Self::List(_) | Self::Usage(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
-            Self::Flush { .. } | Self::Clear | Self::Hold(_) => false,
+            Self::Flush(_) | Self::FlushWhole(_) | Self::Clear | Self::Hold(_) => false,
             Self::Restore(command) => command.is_read(),
         }
     }
@@ -81,8 +82,10 @@ impl KeyspaceCommand {
             | Self::Count(_)
             | Self::Head
             | Self::ArchiveTime
+            | Self::Flush(_)
+            | Self::FlushWhole(_)
             | Self::Hold(_) => false,
-            Self::Flush { .. } | Self::Clear => true,
+            Self::Clear => true,
             Self::Restore(command) => !command.is_read(),
         }
     }
@@ -93,22 +96,23 @@ impl KeyspaceCommand {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
-            Self::Flush { database } => caller.check_database(*database),
+            Self::Flush(databases) | Self::FlushWhole(databases) => {
+                databases.iter().try_for_each(|database| caller.check_database(Some(database)))
+            }
             Self::Clear => caller.check_database(None),
         }?;
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
             Self::List(query) => list(txn, query),
             Self::Usage(query) => query.execute(txn),
-            Self::Count(slots) => {
-                txn.check_unfrozen(slots)?;
-                Ok(Reply::Counts(Box::new(GroupCounts {
-                    databases: visible_counts(txn),
-                    slots: txn.slots().assigned_slots(),
-                    departure: txn.migrations().departure(),
-                })))
+            Self::Count(slots) => txn.check_unfrozen(slots).map(|()| counts(txn)),
+            Self::Flush(databases) => flush(txn, *databases).map(|()| counts(txn)),
+            Self::FlushWhole(databases) => {
+                for database in databases.iter() {
+                    check_whole_database(txn, database, "a flush")?;
+                }
+                flush(txn, *databases).map(|()| Reply::Ok)
             }
-            Self::Flush { database } => flush(txn, *database),
             Self::Clear => clear(txn),
             Self::ArchiveTime => Ok(txn
                 .control()
@@ -119,6 +123,14 @@ impl KeyspaceCommand {
             Self::Restore(command) => command.execute(txn),
         }
     }
+}
+
+/// Parses `FLUSHDB` or `FLUSHALL`, and returns the databases that it empties.
+pub(crate) fn parse_flush(args: &Args<'_>) -> Result<Databases, CommandError> {
+    if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
+        return Err(SYNTAX);
+    }
+    Ok(if args.name() == "flushall" { args.numbering.databases() } else { Databases::only(args.database) })
 }
 
 /// Returns the number of keys in each database, or zero if the caller may not read all of them.
@@ -146,6 +158,9 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
         departure: txn.migrations().departure(),
         ..Page::default()
     };
+    if database_of_prefix(&query.prefix).is_some_and(|database| has_only_dead_records(txn, database)) {
+        return Ok(Reply::Page(Box::new(page)));
+    }
     let mut weight = 0;
     let mut scanned_rows = 0;
     let mut scanned_bytes = 0;
@@ -177,7 +192,12 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     Ok(Reply::Page(Box::new(page)))
 }
 
-/// Converts a record row to a `ListEntry`. Returns `None` if the key has expired or the group does not own its
+/// Returns whether a listing would only pass over the keys of a flush.
+pub(super) fn has_only_dead_records(txn: &Txn<'_>, database: u8) -> bool {
+    txn.control().floors.contains_key(&database) && txn.database_counts().get(database).keys == 0
+}
+
+/// Converts a record row to a `ListEntry`. Returns `None` if the key is hidden or the group does not own its
 /// slot.
 fn list_entry(
     txn: &Txn<'_>,
@@ -187,7 +207,7 @@ fn list_entry(
 ) -> Result<Option<ListEntry>, Failure> {
     let key = keys::record_key(row).unwrap_or_default();
     let (meta, _) = record::decode_meta(value)?;
-    if txn.slots().owner(slot(key)).is_none() || txn.has_expired(&meta) {
+    if txn.slots().owner(slot(key)).is_none() || txn.is_hidden(key, &meta) {
         return Ok(None);
     }
     let includes_value = with_value && meta.chunks.is_none() && meta.size <= CHUNK_SIZE as u64;
@@ -209,40 +229,43 @@ fn list_entry(
     }))
 }
 
-/// Returns whether clearing the group is a way to remove `count` of its keys.
-pub(super) fn can_clear(txn: &Txn<'_>, count: i64, is_every_database: bool) -> Result<bool, Failure> {
-    Ok(count == txn.database_counts().total().keys
-        // Clearing ends the watches on all databases, and would reveal that the others are empty.
-        && txn.caller().has_all_databases()
-        && txn.migrations().active_id().is_none()
-        && txn.counters().sessions <= MAX_SESSIONS_FOR_CLEAR
-        // An upload does not record its database, so clearing the group would also discard uploads to other
-        // databases.
-        && (is_every_database || txn.scan_keys(keys::UPLOADS.0, keys::UPLOADS.1, 1)?.is_empty()))
+fn counts(txn: &Txn<'_>) -> Reply {
+    Reply::Counts(Box::new(GroupCounts {
+        databases: visible_counts(txn),
+        slots: txn.slots().assigned_slots(),
+        departure: txn.migrations().departure(),
+    }))
 }
 
-/// Fails if `database`, or any database if it is `None`, is locked.
-fn check_unlocked(txn: &Txn<'_>, database: Option<u8>) -> Result<(), Error> {
-    let control = txn.control();
-    database
-        .map_or(control.locks.first(), |database| control.lock_of(database))
-        .map_or(Ok(()), |lock| Err(lock.error()))
-}
-
-fn flush(txn: &mut Txn<'_>, database: Option<u8>) -> Result<Reply, Failure> {
-    check_unlocked(txn, database)?;
-    let counts = txn.database_counts();
-    let to_remove = database.map_or(counts.total(), |database| counts.get(database)).keys;
-    let can_clear = can_clear(txn, to_remove, database.is_none())?;
-    if can_clear {
-        txn.clear();
+/// Fails unless this group owns the whole database, which `command` needs.
+pub(super) fn check_whole_database(txn: &mut Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
+    if database == 0 {
+        txn.need_all_slots(command);
     }
-    let is_empty = can_clear || (to_remove == 0 && txn.check_unfrozen(&slots_in(database)).is_ok());
-    Ok(Reply::Flushed(if is_empty { txn.slots().assigned_slots() } else { SlotSet::default() }))
+    if txn.slots().is_whole(database) {
+        return txn.check_unfrozen(&database_slots(database));
+    }
+    if database == 0 && txn.slots().assigned_slots().overlaps(&database_slots(0)) {
+        let detail = format!("{command} in a script or a transaction needs the whole database in one group");
+        return Err(cross_slot(detail, [0, 0]).into());
+    }
+    // The transaction has selected a database of another group.
+    Err(Failure::NotOwner(first_slot(database)))
+}
+
+fn check_unlocked(txn: &Txn<'_>, databases: Databases) -> Result<(), Error> {
+    let lock = txn.control().locks.iter().find(|lock| lock.overlaps(databases));
+    lock.map_or(Ok(()), |lock| Err(lock.error()))
+}
+
+fn flush(txn: &mut Txn<'_>, databases: Databases) -> Result<(), Failure> {
+    check_unlocked(txn, databases)?;
+    txn.check_unfrozen(&databases.slots())?;
+    txn.flush(databases.iter(), FlushCause::Flush)
 }
 
 pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
-    check_unlocked(txn, None)?;
+    check_unlocked(txn, Databases::ALL)?;
     if let Some(id) = txn.migrations().active_id() {
         let detail = format!("migration {id} is in progress in this group");
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
@@ -251,7 +274,7 @@ pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
             .hint(hint)
             .into());
     }
-    let keys = txn.counters().keys;
+    let removed = counts(txn);
     txn.clear();
-    Ok(Reply::Integer(keys as i64))
+    Ok(removed)
 }

@@ -1,21 +1,17 @@
 //! Commands on the [locks](Lock) of a group. They require the admin role, because a lock holds up migrations.
 
-use super::keyspace::can_clear;
 use crate::access::{Databases, Role};
 use crate::api::slots::database_slot;
 use crate::encoding::codec::{self, Blob};
 use crate::encoding::text::pluralize;
 use crate::error::{Error, ErrorCode};
-use crate::kv::model::entry::{Change, encoding_error};
+use crate::kv::model::entry::{FlushCause, encoding_error};
 use crate::kv::model::{Failure, Lock, LockClaim, Reply, migrating};
 use crate::kv::txn::Txn;
-use crate::store::keys;
 use serde::{Deserialize, Serialize};
 
 /// The maximum length of a purpose, and of a progress.
 const MAX_TEXT_BYTES: usize = 1024;
-/// The number of keys that one step of emptying deletes.
-const EMPTY_STEP_KEYS: usize = 1000;
 /// How long a transaction may hold up the group's other writes if its sender could divide it, in microseconds.
 const DIVISIBLE_TIME_US: u64 = 1_000_000;
 
@@ -36,7 +32,7 @@ pub enum LockAction {
     /// Lets the rest of the transaction write under the lock, and sets its progress to `next`. A transaction that
     /// `is_divisible` gets less time.
     Claim { claim: LockClaim, next: Option<Blob>, is_divisible: bool },
-    /// Deletes some keys of the databases, which the lock must cover. Replies 1 if none remain, and 0 otherwise.
+    /// Flushes those of the databases that the lock covers.
     Empty(LockClaim),
     /// Removes the lock with this ID. With the ID of its `closer`, that completes it.
     Release { id: u64, closer: Option<u64> },
@@ -97,7 +93,7 @@ impl LockCommand {
                 let claim = claim.clone();
                 acquire(
                     txn,
-                    Lock { databases: self.databases, purpose, claim, cursor: Blob::default(), closer: None },
+                    Lock { databases: self.databases, purpose, claim, closer: None },
                     replaces.as_ref(),
                 )?;
             }
@@ -111,7 +107,12 @@ impl LockCommand {
                     txn.control_mut().locks[index].claim.progress = next.clone();
                 }
             }
-            LockAction::Empty(claim) => return empty(txn, claim, self.databases).map(Reply::from_bool),
+            LockAction::Empty(claim) => {
+                let index = hold(txn, claim)?;
+                let locked = txn.control().locks[index].databases;
+                let covered = self.databases.iter().filter(|database| locked.contains(*database));
+                txn.flush(covered, FlushCause::Flush)?;
+            }
             LockAction::Release { id, closer: Some(_) }
                 if txn.control().completed_locks.iter().any(|lock| lock.claim.id == *id) => {}
             LockAction::Release { id, closer } => {
@@ -193,37 +194,4 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
     control.completed_locks.retain(|completed| !completed.overlaps(lock.databases));
     control.locks.push(lock);
     Ok(())
-}
-
-fn empty(txn: &mut Txn<'_>, claim: &LockClaim, databases: Databases) -> Result<bool, Failure> {
-    let index = hold(txn, claim)?;
-    let lock = &txn.control().locks[index];
-    let databases = || databases.iter().filter(|database| lock.databases.contains(*database));
-    let counts = txn.database_counts();
-    let count: i64 = databases().map(|database| counts.get(database).keys).sum();
-    let mut ranges: Vec<_> = databases().flat_map(keys::database_ranges).collect();
-    ranges.sort();
-    let mut rows = Vec::new();
-    if count > EMPTY_STEP_KEYS as i64 && can_clear(txn, count, false)? {
-        txn.clear();
-    } else if count > 0 {
-        for (from, to) in ranges {
-            if rows.is_empty() {
-                rows = txn.scan_keys(from.as_slice().max(&lock.cursor), &to, EMPTY_STEP_KEYS)?;
-            }
-        }
-    }
-    let mut cursor = Blob::default();
-    for row in rows {
-        if let Some((key, stored)) = keys::record_key(&row).zip(txn.load(&row)?) {
-            txn.without_notifications(|txn| txn.delete_record(key, &stored, Change::Delete))?;
-        }
-        cursor = row.into();
-        if txn.is_half_spent() {
-            break;
-        }
-    }
-    let is_done = cursor.is_empty();
-    txn.control_mut().locks[index].cursor = cursor;
-    Ok(is_done)
 }

@@ -4,14 +4,18 @@ use super::args::{Args, wrong_arity};
 use super::command::Command;
 use super::export::key_type;
 use super::info::{REDIS_VERSION, format_section, keyspace_info, limit_info, selects_section};
-use super::keyspace::{KeyspaceCommand, ListQuery, visible_counts};
+use super::keyspace::{KeyspaceCommand, ListQuery, check_whole_database, parse_flush, visible_counts};
 use super::scan::{KeyScan, parse_scan};
 use super::spec::arity_allows;
 use super::table;
-use crate::api::slots::{database_slot, database_slots, split_database, stored_key};
+use crate::access::Numbering;
+use crate::api::slots::{split_database, stored_key};
 use crate::encoding::codec::Blob;
+use crate::error::{Error, ErrorCode};
 use crate::kv::model::glob::fixed_prefix;
-use crate::kv::model::{CommandError, Failure, MAX_KEY_LEN, Reply, check_value_size, cross_slot, malformed};
+use crate::kv::model::{
+    CommandError, CommandErrorKind, Failure, MAX_KEY_LEN, Reply, check_value_size, malformed,
+};
 use crate::kv::txn::{ScriptScope, Txn};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -23,7 +27,11 @@ const WRONG_ARITY: CommandError =
 #[derive(Debug, Clone, PartialEq)]
 pub enum ScriptCall {
     /// Execute a command in the script's transaction.
-    Command(Command),
+    Command {
+        command: Command,
+        /// Its flags in the table of commands.
+        flags: &'static str,
+    },
     /// Return this reply, which does not depend on any state.
     Reply(Reply),
     /// `SELECT`: use this database for the rest of the script.
@@ -46,18 +54,28 @@ pub fn execute_script_call(
     scope: &mut ScriptScope,
     arguments: &[Bytes],
 ) -> Result<Reply, Failure> {
-    parse_script_call(scope.database, arguments)?.execute(txn, scope)
+    match parse_script_call(scope.database, txn.caller().numbering(), arguments) {
+        // A script that carried on after a failed `SELECT` would write to the wrong database.
+        Err(error) if error.kind() == CommandErrorKind::Forbidden => {
+            Err(Error::new(ErrorCode::Forbidden, error.text().trim_start_matches("NOPERM ")).into())
+        }
+        call => call?.execute(txn, scope),
+    }
 }
 
 /// Parses the arguments of `redis.call`. Fails if the command is unknown or not available to scripts, or if its
 /// arguments are invalid.
-pub fn parse_script_call(database: u8, arguments: &[Bytes]) -> Result<ScriptCall, CommandError> {
-    let args = Args::in_script(arguments, database);
+pub fn parse_script_call(
+    database: u8,
+    numbering: Numbering,
+    arguments: &[Bytes],
+) -> Result<ScriptCall, CommandError> {
+    let args = Args::in_script(arguments, database).with_numbering(numbering);
     let Some(spec) = table::find(args.get(0)) else { return parse_server_command(&args) };
     if !arity_allows(spec.arity, args.len()) {
         return Err(WRONG_ARITY);
     }
-    (spec.parse)(&args).map(ScriptCall::Command)
+    Ok(ScriptCall::Command { command: (spec.parse)(&args)?, flags: spec.flags })
 }
 
 /// Parses a command that the server would answer itself if a client sent it.
@@ -73,6 +91,10 @@ fn parse_server_command(args: &Args<'_>) -> Result<ScriptCall, CommandError> {
         ("dbsize", 1) => Ok(ScriptCall::Size),
         ("randomkey", 1) => Ok(ScriptCall::RandomKey),
         ("info", _) => parse_info(args),
+        ("flushdb" | "flushall", _) => {
+            let command = KeyspaceCommand::FlushWhole(parse_flush(args)?).into();
+            Ok(ScriptCall::Command { command, flags: "write" })
+        }
         (name, count) => Err(unavailable(name, count)),
     }
 }
@@ -104,10 +126,14 @@ impl ScriptCall {
     /// Executes the call in the script's transaction.
     pub fn execute(self, txn: &mut Txn<'_>, scope: &mut ScriptScope) -> Result<Reply, Failure> {
         match self {
-            ScriptCall::Command(command) => execute_command(txn, &command, scope.read_only),
+            ScriptCall::Command { command, flags } => {
+                let is_first_write = !scope.has_written && flags.starts_with("write");
+                scope.has_written |= is_first_write;
+                let is_refused = is_first_write && flags.contains("denyoom");
+                txn.with_refusal_when_full(is_refused, |txn| execute_command(txn, &command, scope.read_only))
+            }
             ScriptCall::Reply(reply) => Ok(reply),
             ScriptCall::Select(database) => {
-                txn.caller().check_database(Some(database))?;
                 scope.database = database;
                 Ok(Reply::Ok)
             }
@@ -142,22 +168,6 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
     let Command::Publish(message) = command else { return Ok(reply) };
     let message = message.clone().among(txn.caller());
     Ok(Reply::Integer(txn.config().audience.get().map_or(0, |audience| audience.estimate(&message)) as i64))
-}
-
-/// Fails unless this group owns the whole database, which `command` needs.
-fn check_whole_database(txn: &mut Txn<'_>, database: u8, command: &str) -> Result<(), Failure> {
-    if database == 0 {
-        txn.need_all_slots(command);
-    }
-    if txn.slots().is_whole(database) {
-        return txn.check_unfrozen(&database_slots(database));
-    }
-    if database == 0 && txn.slots().assigned_slots().overlaps(&database_slots(0)) {
-        let detail = format!("{command} in a script needs the whole database in one group");
-        return Err(cross_slot(detail, [0, 0]).into());
-    }
-    // The script has selected a database of another group.
-    Err(Failure::NotOwner(database_slot(database).unwrap_or(0)))
 }
 
 /// Lists one page of the keys after `after`. Returns the names that `scan` selects, and the stored key at which to
@@ -251,9 +261,8 @@ fn info_fields(txn: &Txn<'_>, database: u8, title: &str) -> String {
         "Cluster" => "cluster_enabled:0".to_owned(),
         "Keyspace" => {
             let counts = visible_counts(txn);
-            let listed =
-                counts.iter().filter(|(database, count)| count.keys > 0 && txn.slots().is_whole(*database));
-            listed.map(keyspace_info).collect()
+            let whole = counts.iter().filter(|(database, _)| txn.slots().is_whole(*database));
+            keyspace_info(whole, txn.caller().numbering())
         }
         _ => String::new(),
     }

@@ -3,6 +3,7 @@
 //! Records are stored in byte order, so the keys of a prefix are adjacent, and only the last entry ever grows.
 
 use super::export::key_type;
+use super::keyspace::has_only_dead_records;
 use crate::api::slots::{database_prefix, database_slots, slot};
 use crate::api::{KeyType, LARGEST_KEYS, Usage, UsageEntry};
 use crate::error::Error;
@@ -60,6 +61,9 @@ impl UsageQuery {
             departure: txn.migrations().departure(),
             ..GroupUsage::default()
         };
+        if has_only_dead_records(txn, self.database) {
+            return Ok(Reply::Usage(Box::new(step)));
+        }
         for (from, to) in keys::database_ranges(self.database) {
             txn.scan(&from.max(rows.start.clone()), &to.min(rows.end.clone()), |row, value| {
                 let key = keys::record_key(row).unwrap_or_default();
@@ -68,6 +72,7 @@ impl UsageQuery {
                 let (meta, _) = record::decode_meta(value)?;
                 let key_type = key_type(meta.value_type);
                 if step.slots.contains(slot(key))
+                    && !txn.control().is_dead(key, &meta)
                     && self.key_type.is_none_or(|wanted| wanted == key_type)
                     && self.pattern.as_ref().map_or(Ok(true), |pattern| matcher.matches(pattern, name))?
                 {

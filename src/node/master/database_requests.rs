@@ -29,15 +29,12 @@ impl<'a> DatabaseAdmin<'a> {
         provisioning::free_numbers(&self.master.topology(), &self.master.group_reports(), group)
     }
 
-    /// Fails if `change` is invalid, or asks for a move that cannot happen.
-    pub fn check(&self, number: u8, change: &DatabaseChange) -> Result<()> {
+    /// Fails if the `change` that `command` makes is invalid, or asks for a move that cannot happen.
+    pub fn check(&self, number: u8, change: &DatabaseChange, command: &DatabaseCommand) -> Result<()> {
         let topology = self.master.topology();
         let settings = change.applied_to(topology.settings_of(number));
         check_settings(number, &settings)?;
-        simulate(
-            &topology,
-            &TopologyCommand::Database(DatabaseCommand::Set { number, change: change.clone() }),
-        )?;
+        simulate(&topology, &TopologyCommand::Database(command.clone()))?;
         if change.places()
             && let Err(error) =
                 planning::check_placement(&topology, &self.master.group_reports(), number, &settings)

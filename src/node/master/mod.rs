@@ -496,10 +496,13 @@ impl Master {
             voting.filter(|master| master.removal_reason.is_none()).map(|master| &master.location);
         let mut groups = group_statuses(&topology, &workers, &obstacles);
         add_outcomes(&mut groups, &workers, own_failures);
-        // The worker of a server reports its requests.
-        let own_rates =
-            if self.shared.is_server() { BTreeMap::new() } else { self.shared.request_rates.lock().clone() };
-        let databases = database_statuses(&topology, &groups, &workers, own_rates);
+        // The worker of a server reports its clients.
+        let mut own = WorkerReport::default();
+        if !self.shared.is_server() {
+            own.request_rates = self.shared.request_rates.lock().clone();
+            own.lookups = self.shared.lookups.lock().clone();
+        }
+        let databases = database_statuses(&topology, &groups, &workers, &own);
         MasterStatus {
             cross_slot_error: workers
                 .iter()

@@ -4,7 +4,7 @@
 //! them, together with the replica's statistics, into a `Scrape`, which `prometheus-client` encodes.
 
 use crate::activity::Statistics;
-use crate::api::{Cause, DatabaseStatus, RaftRole};
+use crate::api::{Cause, DatabaseStatus, Lookups, RaftRole};
 use crate::cluster::overview::count_groups;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{Pool, pools};
@@ -64,6 +64,8 @@ pub(in crate::node) fn encode(node: &Arc<Node>) -> Result<String> {
 #[derive(Debug, Default)]
 struct Scrape {
     statistics: Statistics,
+    /// The lookups of this node's clients, with the label of each database.
+    lookups: Vec<(String, Lookups)>,
     slow_requests: Vec<(Cause, u64)>,
     fsyncs: Latencies,
     is_ready: bool,
@@ -96,12 +98,16 @@ impl Scrape {
         let replica = node.store().stats().map(|_| node.stats());
         let (snapshot, lag_ms) = node.replica().and_then(|replica| replica.stale_snapshot()).ok().unzip();
         let router = node.router.stats();
-        let statistics = node.activity.statistics.lock().clone();
+        let mut statistics = node.activity.statistics.lock().clone();
+        let view = node.view();
+        let databases = statistics.databases(&view).into_iter();
+        let lookups = databases.map(|(number, stats)| (view.database_label(number), stats.lookups)).collect();
         let master = node.roles.master().filter(|master| master.check_started().is_ok());
         let status = master.map(|master| node.cluster_status(&master));
         let disk = node.info().and_then(|info| rustix::fs::statvfs(&info.data).ok());
         Scrape {
             statistics,
+            lookups,
             slow_requests: node.activity.slow_log.totals().into(),
             fsyncs: sync_latencies(),
             is_ready: node.check_health().is_ok(),
@@ -179,12 +185,31 @@ impl Scrape {
             "cause",
             slow,
         )?;
-        counter(encoder, "catstore_keyspace_hits", "Keys that reads have found.", self.statistics.hits)?;
+        counter(
+            encoder,
+            "catstore_keyspace_hits",
+            "Keys that reads have found.",
+            self.statistics.lookups.hits,
+        )?;
         counter(
             encoder,
             "catstore_keyspace_misses",
             "Keys that reads have not found.",
-            self.statistics.misses,
+            self.statistics.lookups.misses,
+        )?;
+        encode_lookups(
+            encoder,
+            "catstore_database_hits",
+            "Keys that reads have found in a database.",
+            &self.lookups,
+            |lookups| lookups.hits,
+        )?;
+        encode_lookups(
+            encoder,
+            "catstore_database_misses",
+            "Keys that reads have not found in a database.",
+            &self.lookups,
+            |lookups| lookups.misses,
         )
     }
 
@@ -307,7 +332,13 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[DatabaseSt
     family(
         "catstore_database_evicts",
         "1 if a database evicts keys at its limit, otherwise 0.",
-        |database| Some(database.settings.policy.evict.into()),
+        |database| Some(database.settings.policy.evict.is_on().into()),
+    )?;
+
+    family(
+        "catstore_database_refuses_writes",
+        "1 if the writes of a database fail at its limit, otherwise 0.",
+        |database| Some(database.refuses_writes().into()),
     )?;
 
     let name = "catstore_database_evicted_keys";
@@ -317,6 +348,21 @@ fn encode_databases(encoder: &mut DescriptorEncoder<'_>, databases: &[DatabaseSt
     for database in databases.iter().filter(|database| database.keys.is_some()) {
         let labels = [("database", database.label())];
         metric.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&database.evicted_keys, None)?;
+    }
+    Ok(())
+}
+
+fn encode_lookups(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    databases: &[(String, Lookups)],
+    count: fn(Lookups) -> u64,
+) -> fmt::Result {
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    for (label, lookups) in databases {
+        let labels = [("database", label.as_str())];
+        metric.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count(*lookups), None)?;
     }
     Ok(())
 }

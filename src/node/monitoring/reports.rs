@@ -1,10 +1,10 @@
 //! Reports on the activity of the whole cluster. Any node collects them, without a master or a leader.
 
-use crate::access::{Caller, Role};
+use crate::access::{Caller, Numbering, Role};
 use crate::activity::clients::ClientReport;
 use crate::activity::sizes::SizePoint;
 use crate::activity::{slow_log, top};
-use crate::api::{ClusterView, SlowLog, SlowRequest};
+use crate::api::{ClusterView, SlowLog, SlowRequest, Subject};
 use crate::clock::{self, Instant};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -52,7 +52,7 @@ struct NodeTokenUses {
 impl Node {
     /// Asks all nodes when the tokens of the databases were last used. Fails like [`Node::report`].
     pub async fn token_uses(self: &Arc<Self>) -> Result<TokenUses> {
-        let report = self.report(&Caller::admin(), ReportKind::TokenUses).await?;
+        let report = self.report(&Caller::admin(), Numbering::default(), ReportKind::TokenUses).await?;
         blocking(move || {
             let (nodes, unreachable): (Vec<NodeTokenUses>, _) =
                 serde_json::from_slice(&report).map_err(malformed)?;
@@ -69,12 +69,17 @@ impl Node {
         .await
     }
 
-    /// Returns a report in JSON, with what `viewer` may see.
+    /// Returns a report in JSON, with what `viewer` may see, and with databases as in `numbering`.
     ///
     /// # Errors
     ///
     /// [`ErrorCode::Starting`], or [`ErrorCode::Overloaded`] if there is no room for another report.
-    pub async fn report(self: &Arc<Self>, viewer: &Caller, kind: ReportKind) -> Result<Vec<u8>> {
+    pub async fn report(
+        self: &Arc<Self>,
+        viewer: &Caller,
+        numbering: Numbering,
+        kind: ReportKind,
+    ) -> Result<Vec<u8>> {
         self.check_routes()?;
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let permit = clock::timeout(DEFAULT_TIMEOUT / 2, pools::REPORTS.acquire(viewer.tenant(), 1)).await;
@@ -111,7 +116,7 @@ impl Node {
         }
         blocking(move || {
             let _held = (permit, memory);
-            merge(kind, &parts, unreachable, &view).map_err(malformed)
+            merge(kind, &parts, unreachable, &view, numbering).map_err(malformed)
         })
         .await
     }
@@ -157,29 +162,51 @@ fn merge(
     parts: &[Blob],
     unreachable: Vec<String>,
     view: &ClusterView,
+    numbering: Numbering,
 ) -> serde_json::Result<Vec<u8>> {
     fn decode<T: DeserializeOwned>(parts: &[Blob]) -> serde_json::Result<Vec<T>> {
         parts.iter().map(|part| serde_json::from_slice(part)).collect()
     }
     match kind {
         ReportKind::SlowLog { limit } => {
-            let requests = decode::<Vec<SlowRequest>>(parts)?.into_iter().flatten().collect();
+            let mut requests = decode::<Vec<SlowRequest>>(parts)?.concat();
+            for request in &mut requests {
+                request.db = numbering.shown(request.db);
+            }
             serde_json::to_vec(&SlowLog { requests: slow_log::slowest(requests, limit), unreachable })
         }
         ReportKind::Sizes { .. } => {
             // A master that has restarted knows less than the others.
-            let points =
+            let mut points =
                 decode::<Vec<SizePoint>>(parts)?.into_iter().max_by_key(Vec::len).unwrap_or_default();
+            for point in &mut points {
+                point.bytes = point
+                    .bytes
+                    .iter()
+                    .map(|(database, bytes)| (numbering.shown(*database), *bytes))
+                    .collect();
+            }
             serde_json::to_vec(&BTreeMap::from([("points", points)]))
         }
-        ReportKind::Top => serde_json::to_vec(&top::merge(decode(parts)?, unreachable, view)),
+        ReportKind::Top => {
+            let mut top = top::merge(decode(parts)?, unreachable, view);
+            for row in top.databases.iter_mut().chain(&mut top.keys) {
+                if let Subject::Database { db } | Subject::Key { db, .. } = &mut row.subject {
+                    *db = numbering.shown(*db);
+                }
+            }
+            serde_json::to_vec(&top)
+        }
         ReportKind::Events => {
             let events = audit::merge(decode::<Vec<audit::Event>>(parts)?.concat());
             serde_json::to_vec(&serde_json::json!({ "events": events, "unreachable": unreachable }))
         }
         ReportKind::TokenUses => serde_json::to_vec(&(decode::<NodeTokenUses>(parts)?, unreachable)),
         ReportKind::Clients => {
-            let clients = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
+            let mut clients: Vec<_> = decode::<Vec<ClientReport>>(parts)?.into_iter().flatten().collect();
+            for client in &mut clients {
+                client.db = numbering.shown(client.db);
+            }
             serde_json::to_vec(&ClientList { clients, unreachable })
         }
     }

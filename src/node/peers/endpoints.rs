@@ -1,6 +1,6 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
-use crate::access::{Caller, Tenant};
+use crate::access::{Caller, DatabaseId, Tenant};
 use crate::api::{
     ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind, PromoteRequest,
     RebalanceRequest, RecoverRequest,
@@ -266,12 +266,14 @@ pub enum AdminRequest {
 /// [`DatabaseProgress`](crate::api::DatabaseProgress).
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum DatabaseRequest {
-    /// It must have a secret, as must a [`NewToken`].
+    /// Unless it is a sub-database, it must have a secret, as must a [`NewToken`].
     Create(NewDatabase),
     Describe(String),
     /// Changes nothing, but waits like a change.
     Await(String),
     Set(String, DatabaseChange),
+    /// Sets `notify-keyspace-events` for the tokens of a database.
+    SetNotifications(DatabaseId, u16),
     Drop {
         database: String,
         revision: (u64, u64),

@@ -1,18 +1,20 @@
 //! Operations on a node or on the cluster, as opposed to data requests.
 
 use super::databases;
-use crate::access::{Caller, Role};
+use crate::access::{Caller, DatabaseId, Role};
 use crate::api::{BackupView, ClusterView, MasterStatus, WorkerReport};
 use crate::backoff::Backoff;
-use crate::clock::Instant;
+use crate::clock::{self, Instant};
 use crate::cluster::messages::RecoveryReport;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
-use crate::limits::blocking;
+use crate::limits::{blocking, pools};
 use crate::node::master::requests;
 use crate::node::monitoring::{health, metrics};
-use crate::node::peers::endpoints::{Admin, AdminRequest, AdminResponse, RelayedAdminRequest};
+use crate::node::peers::endpoints::{
+    Admin, AdminRequest, AdminResponse, DatabaseRequest, RelayedAdminRequest,
+};
 use crate::node::shared::{SOFTWARE_VERSION, not_leader_error, starting_error};
 use crate::node::storage::bootstrap::read_topology;
 use crate::node::storage::{CloseReason, Lifecycle};
@@ -115,8 +117,15 @@ impl Node {
         }
     }
 
-    /// Sets `notify-keyspace-events` in the whole cluster. Libraries do this as they start, so the write role suffices.
-    /// A caller that is limited to some databases changes nothing, but succeeds if its events are enabled already.
+    /// Returns the `notify-keyspace-events` of `caller`. The tokens of each database have their own, and all others share one.
+    pub fn notify_flags(&self, caller: &Caller) -> NotifyFlags {
+        let view = self.view();
+        NotifyFlags(
+            caller.own_database().map_or(view.notify_flags, |database| view.policy(database).notify_flags),
+        )
+    }
+
+    /// Sets the [`Node::notify_flags`] of `caller`. Libraries do this as they start, so the write role suffices.
     ///
     /// # Errors
     ///
@@ -124,8 +133,8 @@ impl Node {
     pub async fn set_notifications(self: &Arc<Self>, caller: &Caller, flags: NotifyFlags) -> Result<()> {
         caller.check_role(Role::Write)?;
         self.check_routes()?;
-        if let Err(error) = caller.check_database(None) {
-            return if flags.0 & !self.view().notify_flags == 0 { Ok(()) } else { Err(error) };
+        if let Some(database) = caller.database_id() {
+            return self.set_own_notifications(caller, database, flags).await;
         }
         let view = self.view();
         let request = AdminRequest::SetNotifications(flags.0);
@@ -144,6 +153,29 @@ impl Node {
             }
         };
         self.push.spread_settings(version).await;
+        Ok(())
+    }
+
+    async fn set_own_notifications(
+        self: &Arc<Self>,
+        caller: &Caller,
+        database: DatabaseId,
+        flags: NotifyFlags,
+    ) -> Result<()> {
+        /// Every change goes to the log of the masters and of each group, so a client cannot make them at any rate.
+        const MIN_DURATION: Duration = Duration::from_millis(100);
+        // Applications repeat the setting whenever they connect, also while the masters are down.
+        if self.notify_flags(caller) == flags {
+            return Ok(());
+        }
+        let permit = clock::timeout(DEFAULT_TIMEOUT, pools::SETTINGS.acquire(caller.tenant(), 1)).await;
+        let _permit =
+            permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many settings are being changed"))?;
+        let request = DatabaseRequest::SetNotifications(database, flags.0);
+        let change = databases::send_to_leader(self, request, Instant::now() + DEFAULT_TIMEOUT);
+        let (changed, ()) = tokio::join!(change, tokio::time::sleep(MIN_DURATION));
+        changed?;
+        self.push.spread_settings(self.view().version()).await;
         Ok(())
     }
 }

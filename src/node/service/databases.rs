@@ -7,7 +7,7 @@ use super::admin::{hide_examples, json, relay};
 use crate::access::{Caller, Role};
 use crate::api::{
     DatabaseProgress, DatabaseStatus, NewDatabase, NewToken, TokenList, TokenStatus, check_name,
-    find_database,
+    find_database, split_sub_database,
 };
 use crate::clock::Instant;
 use crate::cluster::topology::{DatabaseCommand, DatabaseToken, SavedDatabases, Topology};
@@ -46,8 +46,7 @@ impl Node {
     /// [`ErrorCode::Starting`].
     pub async fn list_databases(&self, caller: &Caller) -> Result<Vec<DatabaseStatus>> {
         self.check_routes()?;
-        let counting =
-            self.router.count(caller, caller.own_database(), &Scope::Cluster, Options::new(LOOKUP_TIMEOUT));
+        let counting = self.router.count(caller, None, &Scope::Cluster, Options::new(LOOKUP_TIMEOUT));
         let (reported, counts) = join(ask_masters_for_list(self), counting).await;
         let view = self.view();
         let mut databases = Vec::new();
@@ -194,9 +193,14 @@ pub(super) async fn serve(
         DatabaseRequest::Create(database) => create(node, &admin, database, deadline).await?,
         DatabaseRequest::Set(database, change) => {
             let number = find(&topology, &database)?;
-            admin.check(number, &change)?;
-            admin.submit(DatabaseCommand::Set { number, change }).await?;
+            let command = DatabaseCommand::Set { number, change: change.clone() };
+            admin.check(number, &change, &command)?;
+            admin.submit(command).await?;
             number
+        }
+        DatabaseRequest::SetNotifications(database, flags) => {
+            admin.submit(DatabaseCommand::SetNotifications { database, flags }).await?;
+            database.number
         }
         DatabaseRequest::Drop { database, revision } => {
             let number = find(&topology, &database)?;
@@ -249,10 +253,18 @@ async fn create(
 ) -> Result<u8> {
     let change = database.change();
     let token = NewToken { name: FIRST_TOKEN_NAME.to_owned(), read_only: false, secret: database.secret };
+    let parent = split_sub_database(&database.name).map(|(parent, _)| parent);
     let earlier_attempt = || {
         let topology = admin.master.topology();
         let number = find_database(&topology.databases, &database.name).ok()?;
-        topology.tokens.contains(&hashed(number, &token).ok()?).then_some(number)
+        let policy = topology.settings_of(number).policy;
+        let is_same = match parent {
+            Some(_) => {
+                (policy.max_size, policy.evict, policy.dropping) == (database.max_size, database.evict, false)
+            }
+            None => topology.tokens.contains(&hashed(number, &token).ok()?),
+        };
+        is_same.then_some(number)
     };
     if let Some(number) = earlier_attempt() {
         return Ok(number);
@@ -260,11 +272,19 @@ async fn create(
     if admin.master.topology().slots.ranges().is_empty() {
         return Err(node.no_workers_error());
     }
-    for number in admin.free_numbers(database.pinned_to) {
+    let group_of_parent = parent.and_then(|parent| {
+        let topology = admin.master.topology();
+        topology.slots.owners_of(find_database(&topology.databases, parent).ok()?).pop_first()
+    });
+    for number in admin.free_numbers(group_of_parent.or(database.pinned_to)) {
         if !admin.master.topology().is_unclaimed(number) {
             continue;
         }
-        if let Err(error) = admin.check(number, &change) {
+        let command = match parent {
+            Some(_) => DatabaseCommand::CreateSubDatabase { number, change: change.clone() },
+            None => DatabaseCommand::Create { change: change.clone(), token: hashed(number, &token)? },
+        };
+        if let Err(error) = admin.check(number, &change, &command) {
             return earlier_attempt().ok_or(error);
         }
         // The last heartbeat may lack recent writes.
@@ -275,10 +295,7 @@ async fn create(
         if counts.get(number).bytes > 0 {
             continue;
         }
-        match admin
-            .submit(DatabaseCommand::Create { change: change.clone(), token: hashed(number, &token)? })
-            .await
-        {
+        match admin.submit(command).await {
             Ok(()) => return Ok(number),
             // Another operator was faster.
             Err(error)

@@ -1,6 +1,7 @@
 //! The tokens of the databases, as a node has them from its topology, and when each was last used.
 
-use crate::access::{Caller, DatabaseId, Generation};
+use crate::access::{Caller, DatabaseId, Generation, SubDatabase};
+use crate::api::sub_databases;
 use crate::clock::wall_clock_ms;
 use crate::cluster::topology::Topology;
 use parking_lot::{Mutex, RwLock};
@@ -36,10 +37,27 @@ impl Known {
         is_news
     }
 
-    fn is_current(&self, caller: &Caller) -> bool {
-        let Some(own) = caller.database_id() else { return true };
-        self.generations.get(&own.number).is_none_or(|known| known.database.generation <= own.generation)
+    fn is_current(&self, database: DatabaseId) -> bool {
+        self.generations
+            .get(&database.number)
+            .is_none_or(|known| known.database.generation <= database.generation)
     }
+
+    /// Returns `caller` without the sub-databases that have been dropped, or `None` if its own database has been.
+    fn restrict(&self, caller: &Caller) -> Option<Caller> {
+        let remaining = caller.sub_databases().iter().filter(|sub| self.is_current(sub.database));
+        let restricted = caller.clone().with_sub_databases(remaining.copied().collect());
+        self.is_current(caller.database_id()?).then_some(restricted)
+    }
+}
+
+/// Returns the caller of a token of `database`.
+fn caller_of(topology: &Topology, database: u8, read_only: bool) -> Caller {
+    let policy = |number| topology.databases.get(&number).map(|settings| settings.policy).unwrap_or_default();
+    let id = |number| DatabaseId { number, generation: policy(number).generation };
+    let reachable = sub_databases(&topology.databases, database).filter(|(sub, _)| !policy(*sub).dropping);
+    let reachable = reachable.map(|(sub, number)| SubDatabase { number, database: id(sub) });
+    Caller::of_database(id(database), read_only).with_sub_databases(reachable.collect())
 }
 
 struct Entry {
@@ -87,20 +105,16 @@ impl DatabaseTokens {
         for token in &topology.tokens {
             let Ok(hash) = blake3::Hash::from_hex(&token.hash) else { continue };
             let number = token.database;
-            let settings = topology.databases.get(&number).cloned().unwrap_or_default();
-            let label = settings.name.unwrap_or_else(|| number.to_string());
+            let Some(caller) = known.restrict(&caller_of(topology, number, token.read_only)) else {
+                continue;
+            };
             let entry = Entry {
-                caller: Caller::of_database(
-                    DatabaseId { number, generation: settings.policy.generation },
-                    token.read_only,
-                ),
-                full_name: format!("{label}/{}", token.name).into(),
+                caller,
+                full_name: format!("{}/{}", topology.database_label(number), token.name).into(),
                 key: (number, token.name.clone()),
                 usage: old.get(&hash).map(|entry| Arc::clone(&entry.usage)).unwrap_or_default(),
             };
-            if known.is_current(&entry.caller) {
-                new.insert(hash, entry);
-            }
+            new.insert(hash, entry);
         }
         let has_revoked = old.keys().any(|hash| !new.contains_key(hash));
         drop(old);
@@ -116,7 +130,14 @@ impl DatabaseTokens {
         for generation in generations {
             has_news |= known.learn(*generation);
         }
-        has_news && self.entries.write().extract_if(|_, entry| !known.is_current(&entry.caller)).count() > 0
+        if !has_news {
+            return false;
+        }
+        let mut entries = self.entries.write();
+        let before = entries.len();
+        entries
+            .retain(|_, entry| known.restrict(&entry.caller).map(|caller| entry.caller = caller).is_some());
+        entries.len() < before
     }
 
     /// Returns the permissions of `token`, or `None` if it is unknown.

@@ -66,6 +66,8 @@ pub struct Shared {
     pub stopping: watch::Sender<bool>,
     /// The requests per second of this node's clients, by database.
     pub request_rates: Mutex<BTreeMap<u8, u64>>,
+    /// The lookups of this node's clients, by database.
+    pub lookups: Mutex<BTreeMap<u8, crate::api::Lookups>>,
     /// What each [`Waiter`](registration::Waiter) is waiting for. The two roles of a server start on separate threads.
     waits: Mutex<HashMap<ThreadId, Wait>>,
     address: OnceLock<String>,
@@ -84,6 +86,7 @@ impl Shared {
             founding: Founding::new(&options.host, &options.founders()),
             stopping: watch::Sender::new(false),
             request_rates: Mutex::default(),
+            lookups: Mutex::default(),
             waits: Mutex::default(),
             address: OnceLock::new(),
             events,

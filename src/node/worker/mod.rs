@@ -300,7 +300,7 @@ impl Worker {
         NodeStats {
             raft,
             has_replica,
-            keys: counters.keys,
+            keys: snapshot.published.live_records(),
             bytes: counters.bytes,
             unreferenced_bytes: counters.unreferenced_bytes,
             version: counters.version,
@@ -403,6 +403,7 @@ impl Worker {
                 .map(|share| share.account.0)
                 .collect(),
             request_rates: self.shared.request_rates.lock().clone(),
+            lookups: self.shared.lookups.lock().clone(),
             epoch: view.epoch,
             set_aside: self.set_aside.lock().clone(),
             archive,

@@ -8,8 +8,8 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
 use crate::kv::{Message, NOTIFICATION_CHANNELS, Notification, check_channel};
 use crate::limits::{Reservation, pools};
-use crate::push::notifier::{Interest, Purpose, sole_database};
-use crate::push::{INVALIDATION_CHANNEL, Push};
+use crate::push::Push;
+use crate::push::notifier::{Interest, Purpose};
 use crate::system::scale_to_memory;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -218,8 +218,7 @@ impl Hub {
         let mut receivers = 0;
         for (pattern, set) in exact.into_iter().chain(matching) {
             let message = copy.get_or_insert_with(|| detach(message));
-            let mailboxes = recipients.among(&set.mailboxes);
-            let readers = mailboxes.filter(|mailbox| message.is_readable_by(&mailbox.caller));
+            let readers = recipients.among(&set.mailboxes);
             receivers +=
                 self.enqueue(&Delivery { pattern, message: message.clone() }, &readers.collect::<Vec<_>>());
         }
@@ -430,7 +429,7 @@ impl Subscriber {
         if !topic.covers_notifications(name) {
             return;
         }
-        let own = sole_database(&self.caller);
+        let own = self.caller.own_database();
         self.keep_notifier(push, own).await;
         if own.is_none() && !push.notifier(None).is_following() {
             self.keep_notifier(push, Notification::database_of_channel(name)).await;
@@ -444,7 +443,7 @@ impl Subscriber {
         }
         let notifier = push.notifier(database);
         self.interests.insert(database, push.register_interest(&notifier, Purpose::Notifications));
-        notifier.catch_up().await;
+        push.catch_up(database).await;
     }
 
     /// Returns the subscribed channels or patterns.
@@ -452,18 +451,15 @@ impl Subscriber {
         self.subscriptions[topic as usize].keys().cloned().collect()
     }
 
-    /// Checks that the caller may subscribe to `name`. Anyone may subscribe to notifications and invalidations, but
-    /// receives only those of its own database.
+    /// Checks that `name` can be subscribed to.
     ///
     /// # Errors
     ///
-    /// Returns `Forbidden` if the caller lacks permission, or `RequestTooLarge` if the name is too long.
+    /// Returns `RequestTooLarge` if the name is too long.
     pub fn check(&self, topic: Topic, name: &[u8]) -> Result<()> {
-        let is_open = name.starts_with(NOTIFICATION_CHANNELS) || name == INVALIDATION_CHANNEL.as_bytes();
-        let caller = if is_open { &Caller::admin() } else { &self.caller };
         match topic {
-            Topic::Channel | Topic::ShardChannel => check_channel(caller, name),
-            Topic::Pattern if name.len() <= MAX_PATTERN_LEN => check_channel(caller, fixed_prefix(name)),
+            Topic::Channel | Topic::ShardChannel => check_channel(name),
+            Topic::Pattern if name.len() <= MAX_PATTERN_LEN => Ok(()),
             Topic::Pattern => {
                 let detail = format!("a pattern is limited to {MAX_PATTERN_LEN} bytes");
                 Err(Error::new(ErrorCode::RequestTooLarge, detail))

@@ -77,8 +77,8 @@ impl Hub {
         };
         let tenants: Vec<_> = self.listeners.lock().values().filter_map(describe).collect();
         for (caller, is_draining) in tenants.into_iter().filter(|(caller, _)| selects(caller)) {
-            let readable = messages.iter().filter(|message| message.is_readable_by(&caller));
-            let mut messages: Vec<_> = readable.map(|message| message.clone().among(&caller)).collect();
+            let mut messages: Vec<_> =
+                messages.iter().map(|message| message.clone().among(&caller)).collect();
             if !is_draining {
                 let delivered =
                     self.publish(&Recipients::of_tenant(caller.tenant()), &messages, MAX_INLINE_STEPS);

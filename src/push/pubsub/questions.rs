@@ -85,7 +85,7 @@ impl Push {
         channels: Vec<Blob>,
         timeout: Duration,
     ) -> Result<Vec<u64>> {
-        channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
+        channels.iter().try_for_each(|channel| check_channel(channel))?;
         self.router.check_routes()?;
         let length = channels.len();
         let question = Question::CountSubscribers(caller.database_id(), topic, channels);
@@ -99,7 +99,7 @@ impl Push {
         topic: Topic,
         channels: &[Blob],
     ) -> Result<Vec<u64>> {
-        channels.iter().try_for_each(|channel| check_channel(caller, channel))?;
+        channels.iter().try_for_each(|channel| check_channel(channel))?;
         Ok(self.pubsub.hub.count_subscribers(caller.database_id(), topic, channels))
     }
 
@@ -107,7 +107,7 @@ impl Push {
     pub async fn count_local_patterns(&self, caller: &Caller, timeout: Duration) -> Result<usize> {
         let listing = TopicQuery::new(caller, Topic::Pattern, None);
         let patterns = self.list_local_topics(&listing, Instant::now() + timeout).await?;
-        Ok(patterns.iter().filter(|name| check_channel(caller, name).is_ok()).count())
+        Ok(patterns.len())
     }
 
     /// Returns the channels or patterns that have a subscriber on a reachable node and match `filter`.
@@ -131,7 +131,7 @@ impl Push {
         let listing = TopicQuery::new(caller, topic, filter);
         let mut names = BTreeSet::new();
         for answer in self.ask_all(Question::List(listing), timeout).await {
-            names.extend(answer?.names.into_iter().filter(|name| check_channel(caller, name).is_ok()));
+            names.extend(answer?.names);
         }
         Ok(names)
     }

@@ -15,8 +15,8 @@ use inbox::KeyList;
 pub use inbox::{Inbox, Invalidation};
 
 use super::Push;
-use super::notifier::{Interest, Purpose, sole_database};
-use crate::access::{Caller, Tenant};
+use super::notifier::{Interest, Purpose};
+use crate::access::Caller;
 use crate::api::slots::split_database;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
@@ -82,7 +82,7 @@ impl TrackedClient {
     /// Returns whether the client, whose ID is `id`, is to be told of `change`.
     fn wants(&self, id: ClientId, change: &KeyChange) -> bool {
         let is_own = change.origin == Some(id) && change.kind != ChangeKind::Expire;
-        !(is_own && self.options.skips_own_changes) && self.caller.check_key(&change.key).is_ok()
+        !(is_own && self.options.skips_own_changes)
     }
 
     fn send(&self, message: Invalidation) {
@@ -207,15 +207,15 @@ struct Broadcast<'a> {
     /// Sorted by key.
     changes: Vec<&'a KeyChange>,
     origins: HashSet<ClientId>,
-    /// The keys that each tenant may see.
-    keys: HashMap<Tenant, Arc<KeyList>>,
+    /// The keys for the clients that are not among the `origins`.
+    keys: Option<Arc<KeyList>>,
 }
 
 impl<'a> Broadcast<'a> {
     fn new(mut changes: Vec<&'a KeyChange>) -> Broadcast<'a> {
         changes.sort_by_key(|change| &change.key);
         let origins = changes.iter().filter_map(|change| change.origin).collect();
-        Broadcast { changes, origins, keys: HashMap::new() }
+        Broadcast { changes, origins, keys: None }
     }
 
     fn send(&mut self, id: ClientId, client: &TrackedClient) {
@@ -228,7 +228,7 @@ impl<'a> Broadcast<'a> {
         let list = if self.origins.contains(&id) {
             select_keys()
         } else {
-            Arc::clone(self.keys.entry(client.caller.tenant()).or_insert_with(select_keys))
+            Arc::clone(self.keys.get_or_insert_with(select_keys))
         };
         if !list.keys.is_empty() {
             client.send(Invalidation::Keys(list));
@@ -343,15 +343,15 @@ impl Push {
 
     /// Waits until the invalidations for all earlier writes have been queued, unless a group is unavailable.
     pub async fn await_invalidations(&self, caller: &Caller) {
-        self.notifier(sole_database(caller)).catch_up().await;
+        self.catch_up(caller.own_database()).await;
     }
 
     /// Creates a tracker, which does nothing until it is [configured](Tracker::configure). It must be called within a
     /// Tokio `LocalSet`.
     pub async fn tracker(self: &Arc<Self>, id: ClientId, caller: Caller) -> Tracker {
-        let notifier = self.notifier(sole_database(&caller));
+        let notifier = self.notifier(caller.own_database());
         let interest = self.register_interest(&notifier, Purpose::Tracking);
-        notifier.catch_up().await;
-        Tracker { tracking: self.tracking(sole_database(&caller)), id, caller, _interest: Some(interest) }
+        self.catch_up(caller.own_database()).await;
+        Tracker { tracking: self.tracking(caller.own_database()), id, caller, _interest: Some(interest) }
     }
 }

@@ -47,14 +47,3 @@ fn only_a_change_that_the_read_has_not_seen_invalidates_in_whichever_order_they_
         assert!(tracking.0.lock().keys.is_empty());
     }
 }
-
-#[test]
-fn broadcasts_are_limited_to_the_keys_of_the_token() {
-    let tracking = Arc::default();
-    let (tracker, inbox) = client(&tracking, Caller::writer_of(0), vec![Blob::default()]);
-    change(&tracking, "own/a", 1);
-    change_key(&tracking, Key::new(1, "other/a".into()).unwrap(), 1);
-    assert_eq!(inbox.take().0, [Invalidation::Keys(KeyList::new(vec!["own/a".into()]))]);
-    drop(tracker);
-    assert!(tracking.0.lock().prefixes.is_empty());
-}

@@ -25,7 +25,7 @@ use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::kv::changes::{
-    CursorKey, Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, WatchCursor,
+    CursorKey, Cut, FeedRecord, Filter, InitialListing, Merge, Need, Query, ResetReason, WatchCursor,
 };
 use crate::limits::pools;
 use crate::router::REPLY_MARGIN;
@@ -101,8 +101,8 @@ impl Push {
         let admission =
             admission.map_err(|error| error.hint("watch a common prefix, or use another node"))?;
         let (cluster, key) = self.cursor_identity()?;
-        let key = key.for_caller(caller);
         let database = database_of_prefix(&filter.prefix);
+        let key = key.for_caller(caller, database);
         let is_resumed = since.is_some();
         let start = match since {
             Some(text) => {
@@ -244,6 +244,7 @@ impl Push {
             Ok(Fetched::Lost(reason)) => Some(reason),
             Ok(Fetched::Batch { batch, .. }) => match batch.records.first() {
                 Some((_, FeedRecord::Reset(reason))) => Some(*reason),
+                Some((_, FeedRecord::Flushed(_))) => Some(ResetReason::Cleared),
                 _ => None,
             },
             Ok(Fetched::Removed) => {

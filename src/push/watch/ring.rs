@@ -43,6 +43,13 @@ struct RingReader {
     is_cursor_aging: bool,
 }
 
+impl RingReader {
+    fn wake_at(&mut self, position: FeedPosition) {
+        self.woken_at.get_or_insert(position);
+        self.wake.notify_one();
+    }
+}
+
 /// The armed subscribers.
 #[derive(Default)]
 struct Index {
@@ -123,7 +130,7 @@ impl Ring {
 
     /// Discards all records and continues at `position`.
     pub(super) fn restart(&mut self, incarnation: u64, position: FeedPosition) {
-        self.wake_all(self.end);
+        self.wake_if(|_| true, self.end);
         for subscriber in self.subscribers.values_mut() {
             subscriber.armed_at = None;
         }
@@ -137,7 +144,7 @@ impl Ring {
 
     /// Stops following the group. The records stay, because they may be the last ones of a removed group.
     pub(super) fn close(&mut self) {
-        self.wake_all(self.end);
+        self.wake_if(|_| true, self.end);
         self.is_open = false;
     }
 
@@ -159,19 +166,15 @@ impl Ring {
             }
         }
         for (position, record) in batch.records {
-            let key = match &record {
-                FeedRecord::Change(change) => Some(&change.key[..]),
-                FeedRecord::Notification(notification) => Some(&notification.key[..]),
-                FeedRecord::Acquired { .. } | FeedRecord::Released { .. } | FeedRecord::Reset(_) => None,
-            };
-            match key {
-                Some(key) => self.armed.take(key, |id| {
-                    if let Some(subscriber) = self.subscribers.get_mut(&id) {
-                        subscriber.woken_at = Some(position);
-                        subscriber.wake.notify_one();
-                    }
-                }),
-                None => self.wake_all(position),
+            match &record {
+                FeedRecord::Change(change) => self.wake_readers_of(&change.key, position),
+                FeedRecord::Notification(notification) => self.wake_readers_of(&notification.key, position),
+                FeedRecord::Flushed(databases) => {
+                    self.wake_if(|filter| filter.overlaps(*databases), position)
+                }
+                FeedRecord::Acquired { .. } | FeedRecord::Released { .. } | FeedRecord::Reset(_) => {
+                    self.wake_if(|_| true, position)
+                }
             }
             self.weight += record.weight();
             self.records.push_back((position, record));
@@ -192,11 +195,18 @@ impl Ring {
         }
     }
 
-    fn wake_all(&mut self, position: FeedPosition) {
-        self.armed = Index::default();
-        for subscriber in self.subscribers.values_mut() {
-            subscriber.woken_at.get_or_insert(position);
-            subscriber.wake.notify_one();
+    fn wake_readers_of(&mut self, key: &[u8], position: FeedPosition) {
+        self.armed.take(key, |id| {
+            if let Some(subscriber) = self.subscribers.get_mut(&id) {
+                subscriber.wake_at(position);
+            }
+        });
+    }
+
+    /// Wakes the subscribers whose filter `is_affected`. They stay in the index, which can only wake them once more.
+    fn wake_if(&mut self, is_affected: impl Fn(&Filter) -> bool, position: FeedPosition) {
+        for subscriber in self.subscribers.values_mut().filter(|subscriber| is_affected(&subscriber.filter)) {
+            subscriber.wake_at(position);
         }
     }
 
@@ -218,6 +228,7 @@ impl Ring {
                 let change = if let FeedRecord::Change(change) = record { Some(change) } else { None };
                 let matches = match record {
                     FeedRecord::Notification(_) => subscriber.filter.is_complete,
+                    FeedRecord::Flushed(databases) => subscriber.filter.overlaps(*databases),
                     _ => change.is_none_or(|change| subscriber.filter.matches(&change.key)),
                 };
                 let lacks_value = change.is_some_and(|change| {

@@ -11,13 +11,13 @@ mod usage;
 use super::dispatcher::REPLY_MARGIN;
 use super::{Options, Router};
 use crate::access::{Caller, Databases};
-use crate::api::slots::{DATABASE_MARKER, database_of_prefix, database_prefix, database_slots, slots_in};
+use crate::api::slots::{database_of_prefix, slots_in};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    DatabaseCounts, Departure, Key, KeyCommand, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES,
-    Outcome, Page, Reply, Transaction,
+    DatabaseCounts, Departure, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome, Page, Reply,
+    Transaction,
 };
 use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
@@ -30,11 +30,6 @@ use std::time::Duration;
 const CONCURRENT_PAGES: usize = 3;
 /// The backoff before the groups are queried again.
 const RETRY_BACKOFF: Duration = Duration::from_millis(20);
-/// The number of keys per list request and per delete request during a flush.
-const FLUSH_PAGE_KEYS: usize = 10_000;
-const FLUSH_BATCH_KEYS: usize = 1000;
-/// How long a flush may keep listing and deleting keys.
-const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The groups that an operation covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,9 +83,7 @@ impl Router {
         options: Options,
     ) -> Result<DatabaseCounts> {
         let databases = database.map_or_else(|| caller.databases(), Databases::only);
-        let slots = SlotSet::from_spans(
-            databases.iter().flat_map(|database| database_slots(database).spans().to_vec()),
-        );
+        let slots = databases.slots();
         let add = |totals: &mut DatabaseCounts, coverage: &mut Coverage, reply| match reply {
             Reply::Counts(counts) => {
                 totals.extend(counts.databases.iter().filter(|(database, _)| databases.contains(*database)));
@@ -98,13 +91,12 @@ impl Router {
             }
             reply => Err(reply.unexpected()),
         };
-        let counted = self
-            .read_owners(caller, KeyspaceCommand::Count(slots.clone()), &slots, scope, options, add)
-            .await;
+        let counted =
+            self.ask_owners(caller, KeyspaceCommand::Count(slots.clone()), &slots, scope, options, add).await;
         counted.map(|(totals, _)| totals)
     }
 
-    /// Removes all keys of one group. Replies with the number of keys removed.
+    /// Removes all keys of one group. Returns their number.
     ///
     /// # Errors
     ///
@@ -115,9 +107,12 @@ impl Router {
         group: u32,
         id: Option<String>,
         options: Options,
-    ) -> Result<Reply> {
+    ) -> Result<u64> {
         let transaction = Transaction::single(KeyspaceCommand::Clear).with_id(id);
-        Ok(self.execute_on(caller, group, transaction, options).await?.0.into_reply())
+        match self.execute_on(caller, group, transaction, options).await?.0.into_reply() {
+            Reply::Counts(removed) => Ok(removed.databases.total().keys.unsigned_abs()),
+            reply => Err(reply.unexpected()),
+        }
     }
 
     /// Returns a time, in Unix milliseconds, that separates the writes before this call from those after it in a continuous
@@ -149,25 +144,34 @@ impl Router {
         Some(point)
     }
 
-    /// Removes all keys of `database`, or of every database. This is not atomic.
+    /// Removes all keys of `databases`. That is atomic in each group.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`Router::execute`], or `UnknownOutcome` if only some keys were removed.
+    /// Returns the same errors as [`Router::execute`], or `UnknownOutcome` if only some groups have been flushed.
     pub async fn flush(
         &self,
         caller: &Caller,
-        database: Option<u8>,
+        databases: Databases,
         scope: &Scope,
         options: Options,
     ) -> Result<()> {
+        let slots = databases.slots();
         let mut has_progressed = false;
-        match self.remove_keys(caller, database, scope, options, &mut has_progressed).await {
+        let add = |_: &mut (), coverage: &mut Coverage, reply| match reply {
+            Reply::Counts(counts) => {
+                has_progressed |= counts.slots.overlaps(&slots);
+                coverage.add(&counts.slots, counts.departure.clone())
+            }
+            reply => Err(reply.unexpected()),
+        };
+        match self.ask_owners(caller, KeyspaceCommand::Flush(databases), &slots, scope, options, add).await {
+            Ok(_) => Ok(()),
             Err(error) if has_progressed => {
                 let progress = "some keys were removed, others may remain";
                 Err(Error::partially_applied(progress, &error).hint("repeat the command"))
             }
-            result => result,
+            Err(error) => Err(error),
         }
     }
 
@@ -191,7 +195,7 @@ impl Router {
             reply => Err(reply.unexpected()),
         };
         let slots = slots_in(database_of_prefix(&query.prefix));
-        self.read_owners(caller, KeyspaceCommand::List(query), &slots, scope, options, add).await
+        self.ask_owners(caller, KeyspaceCommand::List(query), &slots, scope, options, add).await
     }
 
     fn groups_in(&self, scope: &Scope, slots: &SlotSet, departures: &[Departure]) -> Result<BTreeSet<u32>> {
@@ -201,9 +205,9 @@ impl Router {
         }
     }
 
-    /// Sends a read to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
+    /// Sends `command` to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
     /// Also returns the maximum lag among the replies.
-    async fn read_owners<T: Default>(
+    async fn ask_owners<T: Default>(
         &self,
         caller: &Caller,
         command: KeyspaceCommand,
@@ -212,8 +216,12 @@ impl Router {
         mut options: Options,
         mut add: impl FnMut(&mut T, &mut Coverage, Reply) -> Result<()>,
     ) -> Result<(T, Option<u64>)> {
-        let concurrency =
-            if matches!(command, KeyspaceCommand::Count(_)) { usize::MAX } else { CONCURRENT_PAGES };
+        let concurrency = match command {
+            KeyspaceCommand::Count(_) => usize::MAX,
+            // After an error, no request may be left whose outcome is not known.
+            KeyspaceCommand::Flush(_) => 1,
+            _ => CONCURRENT_PAGES,
+        };
         let deadline = Instant::now() + options.timeout;
         let is_late = || Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline;
         let timed_out = || {
@@ -264,70 +272,6 @@ impl Router {
             self.host.request_route_refresh();
             tokio::time::sleep(RETRY_BACKOFF).await;
         }
-    }
-
-    /// Empties the database in one step in each group, then lists and deletes the keys of the slots where
-    /// that was not possible. Sets `has_progressed` as soon as some part of the flush is done.
-    async fn remove_keys(
-        &self,
-        caller: &Caller,
-        database: Option<u8>,
-        scope: &Scope,
-        options: Options,
-        has_progressed: &mut bool,
-    ) -> Result<()> {
-        let began = Instant::now();
-        let mut emptied = SlotSet::default();
-        let wanted = slots_in(database);
-        for group in self.groups_in(scope, &wanted, &[])? {
-            let flush = Transaction::single(KeyspaceCommand::Flush { database });
-            match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
-                Reply::Flushed(slots) => emptied = emptied.union(&slots.intersection(&wanted)),
-                reply => return Err(reply.unexpected()),
-            }
-            *has_progressed = !emptied.is_empty();
-        }
-        if emptied == wanted {
-            return Ok(());
-        }
-        // One listing covers all databases other than 0.
-        let prefixes = match database {
-            Some(database) => vec![database_prefix(database)],
-            None => vec![database_prefix(0), DATABASE_MARKER.to_vec()],
-        };
-        for prefix in prefixes {
-            let mut query =
-                ListQuery { prefix: prefix.into(), after: None, limit: FLUSH_PAGE_KEYS, values: false };
-            loop {
-                let (page, _) = self.list_page(caller, query.clone(), scope, options).await?;
-                let keys = page.entries.into_iter().filter_map(|entry| Key::from_stored(entry.key).ok());
-                let remaining: Vec<Key> = keys.filter(|key| !emptied.contains(key.slot())).collect();
-                for batch in remaining.chunks(FLUSH_BATCH_KEYS) {
-                    let delete = Transaction::single(KeyCommand::Discard(batch.to_vec())).without_mark();
-                    let result = self.execute(caller, delete, options).await;
-                    *has_progressed |=
-                        result.as_ref().err().is_none_or(|error| error.code() == ErrorCode::UnknownOutcome);
-                    result?;
-                }
-                query.after = page.after;
-                if query.after.is_none() {
-                    break;
-                }
-                self.check_flush_may_continue(began)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn check_flush_may_continue(&self, began: Instant) -> Result<()> {
-        if self.host.is_stopping() {
-            return Err(Error::new(ErrorCode::Closed, "the node is stopping").hint("connect to another node"));
-        }
-        if began.elapsed() > FLUSH_TIMEOUT {
-            let detail = format!("the command did not finish within {} seconds", FLUSH_TIMEOUT.as_secs());
-            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("repeat the command"));
-        }
-        Ok(())
     }
 }
 

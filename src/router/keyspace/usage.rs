@@ -43,7 +43,7 @@ impl Router {
         let steps = loop {
             let command = KeyspaceCommand::Usage(Box::new(query.clone()));
             let options = Options { timeout: deadline.remaining(), ..options };
-            let (steps, _) = self.read_owners(caller, command, &slots, &Scope::Cluster, options, add).await?;
+            let (steps, _) = self.ask_owners(caller, command, &slots, &Scope::Cluster, options, add).await?;
             let Some(end) = steps.iter().filter_map(|step| step.after.as_ref()).min() else { break steps };
             query.until = Some(end.clone());
             if steps.iter().all(|step| step.last_counted <= *end) {

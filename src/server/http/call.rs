@@ -1,8 +1,8 @@
 //! An authenticated request, and accessors for the parts that several endpoints share.
 
 use super::params::{Namespace, Query, bad_request, number, write_condition};
-use crate::access::Caller;
-use crate::api::Condition;
+use crate::access::{Caller, Numbering};
+use crate::api::{Condition, NUMBERS_HEADER};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -35,6 +35,16 @@ pub struct Call<'a> {
     pub rest: &'a str,
     pub query: Query,
     pub database: Namespace,
+    pub numbering: Numbering,
+}
+
+/// Returns the numbers of databases in a request and its response. The Rust client asks for those of the cluster.
+pub fn numbering(request: &HttpRequest, caller: &Caller) -> Numbering {
+    if caller.has_all_databases() || request.headers().contains_key(NUMBERS_HEADER) {
+        Numbering::default()
+    } else {
+        caller.numbering()
+    }
 }
 
 impl<'a> Call<'a> {

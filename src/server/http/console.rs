@@ -5,6 +5,7 @@ use super::params::bad_request;
 use super::{body, respond};
 use crate::access::Caller;
 use crate::api::JsonBytes;
+use crate::api::slots::DATABASE_COUNT;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{CommandErrorKind, Reply, ValueData, format_double};
 use crate::limits::{MAX_INLINE_ARGUMENTS, UNCHARGED_BYTES, blocking, pools};
@@ -122,12 +123,9 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
             Value::Array(elements) => elements.into_iter().chain([truncated()]).collect(),
             _ => truncated(),
         },
-        Reply::Page(_)
-        | Reply::Counts(_)
-        | Reply::Flushed(_)
-        | Reply::Migration(_)
-        | Reply::Head(_)
-        | Reply::Usage(_) => Value::Null,
+        Reply::Page(_) | Reply::Counts(_) | Reply::Migration(_) | Reply::Head(_) | Reply::Usage(_) => {
+            Value::Null
+        }
     }
 }
 
@@ -136,8 +134,16 @@ pub async fn session(call: Call<'_>) -> HttpResponse {
     let caller = call.caller;
     let counts =
         call.node.router.count(caller, None, &Scope::Cluster, Options::new(COUNT_TIMEOUT)).await.ok();
-    let describe = |db: u8| json!({ "db": db, "keys": counts.as_ref().map(|counts| counts.get(db).keys) });
-    let databases: Value = caller.databases().iter().map(describe).collect();
+    let view = call.node.view();
+    let mut databases = Vec::new();
+    for number in 0..DATABASE_COUNT {
+        let Some(database) = call.numbering.database(number) else { continue };
+        if caller.databases().contains(database) {
+            let keys = counts.as_ref().map(|counts| counts.get(database).keys);
+            let name = view.databases.get(&database).and_then(|settings| settings.name.as_ref());
+            databases.push(json!({ "db": number, "name": name, "keys": keys }));
+        }
+    }
     respond::json(&json!({ "role": caller.role.as_str(), "databases": databases }), false)
 }
 
@@ -156,5 +162,5 @@ pub async fn sizes(mut call: Call<'_>) -> Result<HttpResponse> {
 }
 
 pub async fn report(call: Call<'_>, kind: ReportKind) -> Result<HttpResponse> {
-    call.node.report(call.caller, kind).await.map(respond::json_bytes)
+    call.node.report(call.caller, call.numbering, kind).await.map(respond::json_bytes)
 }

@@ -6,7 +6,7 @@ use super::params::{bad_request, number};
 use super::{body, respond};
 use crate::api::{
     DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenSecret,
-    check_name,
+    check_database_name, check_name, split_sub_database,
 };
 use crate::encoding::{percent, text};
 use crate::error::{Error, ErrorCode, Result};
@@ -26,7 +26,11 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
     let database = text::escape(&percent::decode(call.rest.trim_end_matches('/').as_bytes())?);
     match operation {
         DatabaseOperation::List => {
-            let databases = call.node.list_databases(call.caller).await?;
+            let mut databases = call.node.list_databases(call.caller).await?;
+            for database in &mut databases {
+                database.number = call.numbering.shown(database.number);
+            }
+            databases.sort_by_key(|database| database.number);
             Ok(respond::json(&DatabaseList { databases }, false))
         }
         DatabaseOperation::Describe => {
@@ -40,10 +44,15 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         }
         DatabaseOperation::Create => {
             let mut new: NewDatabase = read_json(&mut call).await?;
-            check_name(&new.name)?;
+            check_database_name(&new.name)?;
+            let is_sub_database = split_sub_database(&new.name).is_some();
             let secret = new.secret.get_or_insert(TokenSecret::random()?).clone();
             let what = format!("create database {}", json!(new.change()));
-            let progress = call.audited(what, send(&call, DatabaseRequest::Create(new))).await?;
+            let progress: DatabaseProgress =
+                call.audited(what, send(&call, DatabaseRequest::Create(new))).await?;
+            if is_sub_database {
+                return Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving));
+            }
             Ok(issue(&call, progress, FIRST_TOKEN_NAME, &secret))
         }
         DatabaseOperation::Set => {
@@ -83,7 +92,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         }
         DatabaseOperation::RevokeToken => {
             let (database, name) =
-                database.split_once('/').ok_or_else(|| bad_request("the path names no token"))?;
+                database.rsplit_once('/').ok_or_else(|| bad_request("the path names no token"))?;
             check_name(name)?;
             let what = format!("revoke token {name} of database {}", label(&call, database));
             let request =
@@ -173,7 +182,7 @@ fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &Token
         number,
         name: progress.database.settings.name,
         token_name: name.to_owned(),
-        url: format!("{scheme}://default:{token}@{address}/{number}"),
+        url: format!("{scheme}://default:{token}@{address}"),
         is_address_shared: shared.is_some(),
         token,
         has_token_file: options.tokens.is_some(),

@@ -27,6 +27,7 @@ use actix_web::http::header::{
 };
 use actix_web::http::{ConnectionType, Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
+use std::cell::Cell;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,10 +101,14 @@ impl Handler {
         // Authorize the request, and run its endpoint.
         let mut cost = Cost::default();
         let mut elapsed = Duration::ZERO;
+        let database = Cell::new(0);
         let (endpoint, mut response) = match self.authorize(&request, connection) {
             Ok(authorized) => {
-                let result =
-                    metered(&mut cost, pin!(self.dispatch(&request, payload, connection, &authorized))).await;
+                let result = metered(
+                    &mut cost,
+                    pin!(self.dispatch(&request, payload, connection, &authorized, &database)),
+                )
+                .await;
                 let Authorized { endpoint, caller, rest } = authorized;
                 let (response, error) = match result {
                     Ok(response) => (response, None),
@@ -156,7 +161,7 @@ impl Handler {
             let is_observed = endpoint.is_observed();
             statistics.add_http(endpoint.label, !is_observed, response.status().as_u16(), micros(elapsed));
             if is_observed {
-                statistics.add_cost(&cost);
+                statistics.add_cost(database.get(), 1, &cost);
             }
         }
         // actix handles pipelined requests back to back without yielding, and reads can complete without ever
@@ -244,13 +249,17 @@ impl Handler {
         payload: Payload,
         connection: &OpenConnection,
         Authorized { endpoint, rest, caller }: &Authorized<'_>,
+        counted_database: &Cell<u8>,
     ) -> Result<HttpResponse> {
         if endpoint.access == Access::Read && may_be_foreign_read(request.headers(), host(request)) {
             return Ok(refuse_read(request.headers()));
         }
         let mut query = endpoint.query(request.uri().query())?;
-        let database = query.namespace(&self.node, caller)?;
-        let call = Call { node: &self.node, request, payload, caller, rest, database, query };
+        let numbering = super::call::numbering(request, caller);
+        let database = query.namespace(&self.node, caller, numbering)?;
+        // The keys of the Rust client name their database themselves, and its token tells it well enough.
+        counted_database.set(if database.0 == 0 { caller.own_database().unwrap_or(0) } else { database.0 });
+        let call = Call { node: &self.node, request, payload, caller, rest, database, numbering, query };
         match endpoint.operation {
             Operation::Get => values::get(call).await,
             Operation::Put => Box::pin(values::put(call)).await,

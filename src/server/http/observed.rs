@@ -36,7 +36,8 @@ impl Commands for Observed<'_> {
     fn summarize(&self, _: usize) -> Summary {
         let Observed { node, request, endpoint, rest, caller, connection } = *self;
         let mut query = endpoint.query(request.uri().query()).unwrap_or_default();
-        let database = query.namespace(node, caller).unwrap_or_default();
+        let database =
+            query.namespace(node, caller, super::call::numbering(request, caller)).unwrap_or_default();
         // The rest of a shorthand path is a value or a file.
         let encoded = if endpoint.template.starts_with("/kv/") { Some(rest) } else { rest.split('/').next() };
         let name = match encoded {

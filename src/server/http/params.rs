@@ -1,8 +1,8 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
-use crate::access::Caller;
-use crate::api::slots::database_prefix;
-use crate::api::{Condition, check_name};
+use crate::access::{Caller, Numbering};
+use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::api::{Condition, check_database_name};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -185,12 +185,19 @@ impl Query {
         number(&self.text(name)?.unwrap_or_default())
     }
 
-    /// Removes the parameter `db`, which is a number or a name.
-    pub fn namespace(&mut self, node: &Node, caller: &Caller) -> Result<Namespace> {
-        let Some(text) = self.text("db")? else { return Ok(Namespace(caller.own_database().unwrap_or(0))) };
+    /// Removes the parameter `db`, which is a name or a number of the `numbering`.
+    pub fn namespace(&mut self, node: &Node, caller: &Caller, numbering: Numbering) -> Result<Namespace> {
+        let Some(text) = self.text("db")? else { return Ok(Namespace(numbering.database(0).unwrap_or(0))) };
+        if let Ok(number @ ..DATABASE_COUNT) = text.parse() {
+            let missing = || {
+                Error::new(ErrorCode::Forbidden, format!("the token has no database {number}"))
+                    .hint("its own is number 0")
+            };
+            return numbering.database(number).map(Namespace).ok_or_else(missing);
+        }
         let found = node.view().find_database(&text);
         let is_usable = found.as_ref().is_ok_and(|number| caller.databases().contains(*number));
-        if !is_usable && check_name(&text).is_ok() {
+        if !is_usable && check_database_name(&text).is_ok() {
             node.check_routes()?;
             // A token for some databases must not learn which other names exist.
             caller.check_database(None)?;

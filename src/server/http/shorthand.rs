@@ -11,7 +11,7 @@ use crate::api::GroupView;
 use crate::encoding::percent;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Key, Reply};
+use crate::kv::Key;
 use crate::limits::blocking;
 use crate::node::Node;
 use actix_web::HttpResponse;
@@ -87,12 +87,8 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
         crate::server::auth::with_restore_point(call.node, call.caller, None, format!("clear group {group}"))
             .await;
     let clear = call.node.router.clear(call.caller, group, id, call.options()?);
-    match call.audited(what, clear).await? {
-        Reply::Integer(keys) => {
-            Ok(respond::json(&serde_json::json!({ "group": group, "cleared": keys }), false))
-        }
-        reply => Err(reply.unexpected()),
-    }
+    let keys = call.audited(what, clear).await?;
+    Ok(respond::json(&serde_json::json!({ "group": group, "cleared": keys }), false))
 }
 
 /// Checks that `index` identifies a group. A group takes its index from the worker that created it, so the index of

@@ -9,6 +9,7 @@ macro_rules! embed {
 }
 
 const FILES: &[(&str, &str)] = embed![
+    "admin.js",
     "api.js",
     "bytes.js",
     "cells.js",
@@ -23,6 +24,7 @@ const FILES: &[(&str, &str)] = embed![
     "format.js",
     "forms.js",
     "index.html",
+    "json.js",
     "keys.js",
     "main.js",
     "poll.js",

@@ -146,7 +146,9 @@ impl Sender {
         }
         // A token's role can change while the token remains valid.
         let current = self.connection.with_token(|token| self.node.authenticate(token));
-        if current.is_none_or(|current| !current.covers(&self.caller)) {
+        if current.is_none_or(|current| {
+            !current.covers(&self.caller) || current.sub_databases() != self.caller.sub_databases()
+        }) {
             return Ok(None);
         }
         Ok(Some(match self.encoded.len() {
@@ -211,9 +213,11 @@ fn encode(event: &Event, key: &CursorKey, database: Namespace, mut slice: Vec<u8
             serde_json::to_writer(&mut slice, &WatchReset { reason: reason.as_str().to_owned() })
         }
         // An `EventSource` ignores events without data.
-        EventKind::Synced | EventKind::Progress | EventKind::Notification { .. } | EventKind::Cleared => {
-            serde_json::to_writer(&mut slice, &serde_json::Map::new())
-        }
+        EventKind::Synced
+        | EventKind::Progress
+        | EventKind::Notification { .. }
+        | EventKind::Cleared
+        | EventKind::Flushed(_) => serde_json::to_writer(&mut slice, &serde_json::Map::new()),
     };
     slice.extend_from_slice(b"\n\n");
     slice

@@ -23,8 +23,9 @@ pub(in crate::server) fn run_command(
     database: u8,
     arguments: Vec<Bytes>,
 ) -> LocalBoxFuture<'static, Reply> {
-    let session = Session::new(Arc::clone(node), Arc::clone(connection), Port::Main, 0);
-    let mut session = Session { caller: Some(caller.clone()), database, ..session };
+    let mut session = Session::new(Arc::clone(node), Arc::clone(connection), Port::Main, 0);
+    session.set_caller(Some(caller.clone()));
+    session.select(session.numbering.number(database).unwrap_or(u8::MAX));
     Box::pin(async move {
         let Some(spec) = commands::find(&arguments[0]) else {
             return Reply::Error(format!("ERR unknown command '{}'", excerpt(&arguments[0])).into());
@@ -55,6 +56,7 @@ async fn execute(session: &mut Session, spec: &'static Spec, arguments: &[Bytes]
     let args = session.args(arguments);
     let name = commands::full_name(spec, arguments);
     caller.check_role(spec.role).map_err(|error| from_error(&error))?;
+    session.check_selected()?;
     let has_state = spec.allows_anonymous
         || matches!(spec.handler, Handler::Control(_))
         || spec.has(Behavior::NeedsOwnConnection);

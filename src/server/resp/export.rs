@@ -1,8 +1,7 @@
 //! Produces the RDB file of `redis-cli --rdb` on a thread of its own, with the code of `catstore export`.
 
 use crate::access::Caller;
-use crate::api::slots::database_slots;
-use crate::api::{BackupView, SlotSet};
+use crate::api::BackupView;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::libraries::LibraryOwner;
 use crate::kv::rdb::Dialect;
@@ -70,12 +69,15 @@ fn write_file(
     let runtime =
         runtime.map_err(|error| Error::new(ErrorCode::Io, "cannot start the export").cause(error))?;
     let leaders = Leaders { node, runtime, sender, caller, memory: Cell::new(None) };
-    let databases = caller.databases();
-    let slots =
-        SlotSet::from_spans(databases.iter().flat_map(|database| database_slots(database).spans().to_vec()));
+    let slots = caller.databases().slots();
     let warn = |line: &str| log::info!("{line}");
-    let format =
-        RdbFile::new(Dialect::Redis, databases, LibraryOwner::of(caller), DataSpool::new(node), warn);
+    let format = RdbFile::new(
+        Dialect::Redis,
+        caller.numbering(),
+        LibraryOwner::of(caller),
+        DataSpool::new(node),
+        warn,
+    );
     let mut out = BufWriter::with_capacity(PIECE_BYTES, PieceWriter(sender));
     let written = backup::stream(&leaders, &slots, !only_functions, format, &mut out);
     // Dropping it would flush it, and an error can be reported only before the first piece.

@@ -83,7 +83,9 @@ impl Journal {
 
         // Count the calls, one run of the same command at a time.
         let mut statistics = activity.statistics.lock();
-        statistics.add_cost(execution.cost);
+        // A pipeline has one cost, even if it has used several databases.
+        let database = lines.last().map_or(session.database, |line| line.call.database);
+        statistics.add_cost(database, lines.len() as u64, execution.cost);
         for run in lines.chunk_by(is_repeated) {
             self.last_name = name(&run[0]);
             statistics.add_calls(self.last_name, run.len() as u64, execution.duration_us);
@@ -284,7 +286,7 @@ pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) 
     let request = Received { session, call, arguments, count: arguments.len() };
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let address = session.connection.address;
-    let mut line = format!("{}.{:06} [{} {address}]", now.as_secs(), now.subsec_micros(), call.database);
+    let mut line = String::new();
     let mut room = MAX_MONITORED_BYTES;
     for argument in request.without_secrets() {
         line += " \"";
@@ -304,5 +306,14 @@ pub(super) fn feed_monitors(session: &Session, call: Call, arguments: &[Bytes]) 
         room = rest;
     }
     let audience = request.audience(caller);
-    session.node.push.feed_monitors(line, |viewer| audience.includes(viewer));
+    // The tokens of the database see their own numbers.
+    let time = format!("{}.{:06}", now.as_secs(), now.subsec_micros());
+    let push = &session.node.push;
+    push.feed_monitors(format!("{time} [{} {address}]{line}", call.database), |viewer| {
+        viewer.has_all_databases() && audience.includes(viewer)
+    });
+    if !caller.has_all_databases() {
+        let line = format!("{time} [{} {address}]{line}", session.numbering.shown(call.database));
+        push.feed_monitors(line, |viewer| !viewer.has_all_databases() && audience.includes(viewer));
+    }
 }

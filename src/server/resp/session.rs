@@ -3,11 +3,11 @@
 use super::Port;
 use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
-use crate::access::{Caller, Role, Tenant};
+use crate::access::{Caller, Numbering, Role, Tenant};
 use crate::clock;
 use crate::clock::wall_clock_ms;
 use crate::encoding::codec::Blob;
-use crate::kv::types::args::Args;
+use crate::kv::types::args::{Args, missing_database};
 use crate::kv::{CommandError, CommandErrorKind};
 use crate::node::Node;
 use crate::router::{Options, Scope};
@@ -86,7 +86,15 @@ pub(super) struct Session {
     pub name: Arc<str>,
     /// The name and the version from `CLIENT SETINFO`.
     pub library: [Arc<str>; 2],
+    /// The number that the client has selected, as it sees it.
+    pub selected: u8,
+    /// The database with that number.
     pub database: u8,
+    /// Whether the token has no database with that number. Libraries carry on after a failed `SELECT`, and must not
+    /// write to the previous database.
+    pub lacks_database: bool,
+    /// That of `caller`.
+    pub numbering: Numbering,
     /// The token that the client authenticated with, or empty.
     pub token: Vec<u8>,
     /// The token's permissions as of the last check, or `None` if the client is not authenticated.
@@ -116,7 +124,10 @@ impl Session {
             id,
             name: Arc::default(),
             library: Default::default(),
+            selected: 0,
             database: 0,
+            lacks_database: false,
+            numbering: Numbering::default(),
             token: Vec::new(),
             resp3: false,
             port,
@@ -133,7 +144,7 @@ impl Session {
 
     /// Returns whether the connection is closed instead of getting `error`, so that the client turns to another node.
     pub(super) fn hangs_up_instead_of(&self, error: &CommandError) -> bool {
-        // A partial result is always reported. A library that resent a flush that ran out of time would do so forever.
+        // A partial result is always reported.
         if !matches!(error.kind(), CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome) {
             return false;
         }
@@ -146,15 +157,48 @@ impl Session {
     /// Fails if the token's permissions have changed since `caller` was set. The connection is then closed,
     /// because it has pending commands that were accepted under the old permissions.
     pub(super) fn check_token_unchanged(&self) -> io::Result<()> {
-        if self.node.authenticate(&self.token) == self.caller {
-            return Ok(());
+        match (self.node.authenticate(&self.token), &self.caller) {
+            (None, None) => return Ok(()),
+            (Some(current), Some(earlier)) if current.continues(earlier) => return Ok(()),
+            _ => {}
         }
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
+    }
+
+    /// Replaces the permissions. The selected number may then mean another database, or none.
+    #[inline]
+    pub(super) fn set_caller(&mut self, caller: Option<Caller>) {
+        if caller != self.caller {
+            self.numbering = caller.as_ref().map(Caller::numbering).unwrap_or_default();
+            self.caller = caller;
+            self.select(self.selected);
+        }
+    }
+
+    /// Selects `number`, whether or not the token has it.
+    pub(super) fn select(&mut self, number: u8) {
+        let database = self.numbering.database(number);
+        self.selected = number;
+        self.lacks_database = database.is_none();
+        self.database = database.or(self.numbering.database(0)).unwrap_or_default();
+    }
+
+    /// Checks that the token has the selected database.
+    #[inline]
+    pub(super) fn check_selected(&self) -> Result<(), CommandError> {
+        if self.lacks_database { Err(self.missing_database(self.selected)) } else { Ok(()) }
+    }
+
+    #[cold]
+    pub(super) fn missing_database(&self, number: u8) -> CommandError {
+        let own = self.numbering.database(0).unwrap_or_default();
+        missing_database(&self.node.view().database_label(own), number)
     }
 
     /// Wraps the arguments of one of this client's requests.
     pub(super) fn args<'a>(&self, arguments: &'a [Bytes]) -> Args<'a> {
         Args::new(arguments, self.database, self.tenant(), !self.node.options().no_scripts)
+            .with_numbering(self.numbering)
             .with_clock(wall_clock_ms)
     }
 
@@ -178,12 +222,12 @@ impl Session {
         (self.port == Port::Cluster).then_some(0)
     }
 
-    /// Checks that the port and the token allow `SELECT database`.
-    pub(super) fn check_selectable(&self, database: u8) -> Result<(), CommandError> {
-        if self.port_database().is_some_and(|only| only != database) {
+    /// Checks that the port allows `SELECT number`.
+    pub(super) fn check_selectable(&self, number: u8) -> Result<(), CommandError> {
+        if self.port_database().is_some_and(|only| only != number) {
             return Err(CommandError::new("ERR SELECT is not allowed in cluster mode"));
         }
-        self.caller()?.check_database(Some(database)).map_err(|error| from_error(&error))
+        Ok(())
     }
 
     /// Writes an audit line that names this client and `what`.

@@ -1,7 +1,7 @@
 //! `MULTI`, `EXEC`, `DISCARD`, `WATCH` and `UNWATCH`.
 //!
 //! `EXEC` sends the queued key commands to the router as one transaction, with the watched keys as its
-//! preconditions. Commands that operate on the whole keyspace cannot be part of a transaction, so they are
+//! preconditions. Commands that read the whole keyspace cannot be part of a transaction, so they are
 //! rejected unless they are the only data access in the `MULTI`.
 
 use super::commands::{self, Behavior, CommandResult, Control, Handler, Spec};
@@ -12,7 +12,8 @@ use super::session::Session;
 use crate::access::{Caller, Role};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    Command, CommandError, Expected, Key, KeyCommand, Outcome, Precondition, Reply, Transaction,
+    Command, CommandError, CommandErrorKind, Expected, Key, KeyCommand, KeyspaceCommand, Outcome,
+    Precondition, Reply, Transaction,
 };
 use crate::limits::{MAX_INLINE_ARGUMENTS, Reservation, UNCHARGED_BYTES, pools};
 use bytes::Bytes;
@@ -160,20 +161,23 @@ impl TransactionState {
         let args = || session.args(arguments).in_database(self.call(session, spec).database);
         if let Handler::Data(parse) = spec.handler
             && !caller.has_all_databases()
-            && let Ok(command) = parse(&args())
         {
-            command
-                .keys()
-                .iter()
-                .try_for_each(|key| caller.check_key(key))
-                .map_err(|error| from_error(&error))?;
+            match parse(&args()) {
+                Ok(command) => {
+                    let allowed = command.keys().iter().try_for_each(|key| caller.check_key(key));
+                    allowed.map_err(|error| from_error(&error))?;
+                }
+                Err(error) if error.kind() == CommandErrorKind::Forbidden => return Err(error),
+                Err(_) => {}
+            }
         }
         if spec.has(Behavior::SelectsDatabase)
-            && let (Ok(database), Some(queue)) = (args().database_at(1), &mut self.queue)
+            && let (Ok(number), Some(queue)) = (args().database_number_at(1), &mut self.queue)
         {
             // If this failed only in `EXEC`, the commands after it would run in the wrong database.
-            session.check_selectable(database)?;
-            queue.database = Some(database);
+            session.check_selectable(number)?;
+            queue.database =
+                Some(session.numbering.database(number).ok_or_else(|| session.missing_database(number))?);
         }
 
         // Store the command, within the limits of a transaction.
@@ -232,6 +236,7 @@ impl TransactionState {
         if control != Control::Exec
             || queue.commands.is_empty()
             || bytes > UNCHARGED_BYTES
+            || session.lacks_database
             || self.check(session).is_err()
         {
             return None;
@@ -382,9 +387,10 @@ async fn execute_queued(
     {
         return Ok((ExecReplies { known: Vec::new() }, Ok(failed)));
     }
-    let accesses = queued.iter().filter(|(spec, _)| is_keyspace(spec) || is_data(spec));
-    if let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec))
-        && (accesses.count() > 1 || !transaction.preconditions.is_empty())
+    let accesses = queued.iter().filter(|(spec, _)| is_keyspace(spec) || is_data(spec)).count();
+    let is_shared = accesses > 1 || !transaction.preconditions.is_empty();
+    if is_shared
+        && let Some((spec, _)) = queued.iter().find(|(spec, _)| is_keyspace(spec) && !spec.is_flush())
     {
         let name = spec.name.to_ascii_uppercase();
         let detail = format!("{name} cannot share a transaction with WATCH or with commands on keys");
@@ -402,6 +408,12 @@ async fn execute_queued(
     let mut memory = pools::REPLIES.empty(session.tenant());
     transaction.commands.reserve_exact(queued.len());
     for (spec, arguments) in queued {
+        // The database may have been dropped since the command was queued.
+        if session.lacks_database && spec.needs_database() {
+            let detail = format!("the token has no database {}", session.selected);
+            return Err(Error::new(ErrorCode::Forbidden, detail));
+        }
+
         // Add a data command to the transaction, and answer the others here.
         let reply = match spec.handler {
             Handler::Data(parse) => match parse(&session.args(&arguments)) {
@@ -422,6 +434,16 @@ async fn execute_queued(
                 }
                 Err(error) => Some(Reply::Error(error)),
             },
+            Handler::Keyspace(_) if is_shared => {
+                match commands::flushed_databases(session, &session.args(&arguments)) {
+                    Ok(databases) => {
+                        session.audit(format_args!("{} in a transaction", spec.name.to_ascii_uppercase()));
+                        transaction.commands.push(KeyspaceCommand::FlushWhole(databases).into());
+                        None
+                    }
+                    Err(error) => Some(Reply::Error(error)),
+                }
+            }
             Handler::Keyspace(_) => {
                 deferred = Some((session.clone(), spec, arguments));
                 None

@@ -125,16 +125,15 @@ impl Import<'_> {
             _ => None,
         };
         let destination = destination.and_then(|index| Some((index, self.selection.target(number(index)?))));
-        let database =
-            match self.selection.target(*selected).map(|target| self.selection.check_target(target)) {
-                None if matches!(destination, Some((_, Some(_)))) => {
-                    return Err(refuse("it takes a key from a database that is not imported"));
-                }
-                None => return Ok(Action::Skip),
-                Some(Ok(database)) => database,
-                Some(_) if name == b"flushdb" => return Ok(Action::Skip),
-                Some(Err(reason)) => return Err(refuse(&reason)),
-            };
+        let database = match self.selection.target(*selected) {
+            None if matches!(destination, Some((_, Some(_)))) => {
+                return Err(refuse("it takes a key from a database that is not imported"));
+            }
+            None => return Ok(Action::Skip),
+            Some(Ok(database)) => database,
+            Some(_) if name == b"flushdb" => return Ok(Action::Skip),
+            Some(Err(reason)) => return Err(refuse(&reason)),
+        };
         if name == b"flushdb" {
             return Ok(Action::Flush(Some(database)));
         }
@@ -143,7 +142,7 @@ impl Import<'_> {
             Some((_, None)) if name == b"copy" => return Ok(Action::Skip),
             Some((_, None)) => changes = vec![Bytes::from("DEL"), command[1].clone()],
             Some((index, Some(target))) => {
-                self.selection.check_target(target).map_err(|reason| refuse(&reason))?;
+                let target = target.map_err(|reason| refuse(&reason))?;
                 changes.clone_from(&command);
                 changes[index] = target.to_string().into();
             }

@@ -13,6 +13,8 @@ use super::compare::compare;
 use super::source::{Session, Source, count_replicas};
 use super::survey::{compare_clocks, has_unstoppable_scripts, replication_flaw};
 use crate::access::Databases;
+use crate::access::Numbering;
+use crate::api::sub_databases;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::encoding::text::format_bytes;
@@ -461,8 +463,13 @@ impl<'a> CutOver<'a> {
     fn compare(&mut self, source: &Source, last_write: u64) -> Result<String> {
         let mut databases = Vec::new();
         for lock in &self.locks {
-            let only = Progress::position_of(lock).and_then(|position| position.mapping.0);
-            databases.extend(lock.databases.iter().map(|into| (only.unwrap_or(into), into)));
+            let (only, into) = Progress::position_of(lock).unwrap_or_default().mapping;
+            let view = self.client.cached_view();
+            let numbering = into.map(|parent| Numbering::of(parent, sub_databases(&view.databases, parent)));
+            let numbering = numbering.unwrap_or_default();
+            databases.extend(
+                lock.databases.iter().map(|database| (only.unwrap_or(numbering.shown(database)), database)),
+            );
         }
         let client = self.client;
         compare(client, source, &databases, &mut |must_catch_up| {

@@ -114,23 +114,12 @@ impl Files {
         let quiet = Import { report: |_| {}, ..import };
         let mut in_snapshot = None;
         if let Some(client) = client
-            && import.prepare.must_look(client, import.selection.into.or(import.selection.database))?
+            && import.prepare.must_look(client, import.selection.targets())?
         {
             in_snapshot = Some(OverlapFinder::new(client));
         }
-        let (mut snapshot, start) = match &self.inputs[0] {
-            first if first.has_commands_at(0) || first.length == 0 && self.is_directory => {
-                (Imported::default(), 0)
-            }
-            first => first
-                .read_snapshot(
-                    if client.is_some() { &quiet } else { &import },
-                    None,
-                    in_snapshot.as_mut(),
-                    &|| Ok(()),
-                )
-                .map_err(unchanged)?,
-        };
+        let checking = if client.is_some() { &quiet } else { &import };
+        let (mut snapshot, start) = self.check_snapshot(checking, in_snapshot.as_mut()).map_err(unchanged)?;
         if snapshot.is_aof_base && !self.is_directory {
             return Err(unchanged(part_of_directory()));
         }
@@ -169,6 +158,28 @@ impl Files {
             (Some(_), _) => {}
         }
         Ok(Outcome { snapshot, writes })
+    }
+
+    /// Returns the databases that `import` would write to.
+    pub fn used_databases(&self, import: Import<'_>) -> Result<Vec<u8>> {
+        let quiet = Import { report: |_| {}, ..import };
+        let (snapshot, start) = self.check_snapshot(&quiet, None)?;
+        let (_, databases) =
+            self.check_commands(&quiet, start, Databases::of(snapshot.sizes.keys().copied()), None)?;
+        Ok(databases.into_iter().flat_map(Databases::iter).collect())
+    }
+
+    /// Reads the snapshot, if there is one. Also returns the offset at which it ends.
+    fn check_snapshot(
+        &self,
+        import: &Import<'_>,
+        finder: Option<&mut OverlapFinder<'_>>,
+    ) -> Result<(Imported, u64)> {
+        let first = &self.inputs[0];
+        if first.has_commands_at(0) || first.length == 0 && self.is_directory {
+            return Ok((Imported::default(), 0));
+        }
+        first.read_snapshot(import, None, finder, &|| Ok(()))
     }
 
     /// Returns the number of writes after the snapshot, which ends at `start`, and adds their databases to `databases`.

@@ -82,11 +82,17 @@ pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: 
     }
 }
 
-/// Returns the selected database, or else those that every Redis has and those in which the source has keys. The others
+/// Returns the selected databases, or else those that every Redis has and those in which the source has keys. The others
 /// belong to other applications.
 fn databases_to_lock(client: &Client, source: &Source, selection: &Selection<'_>) -> Result<Databases> {
-    if let Some(database) = selection.into.or(selection.database) {
-        return Ok(Databases::only(database));
+    if selection.database.is_some() {
+        return Ok(selection.targets());
+    }
+    if let Some(parent) = selection.into {
+        // A lock cannot grow, even if a sub-database has been added since.
+        let mut held =
+            lock::describe(client, Databases::only(parent))?.held.into_iter().map(|lock| lock.databases);
+        return Ok(held.find(|locked| locked.contains(parent)).unwrap_or(selection.targets()));
     }
     let mut held = lock::describe(client, Databases::only(0))?.held.into_iter().map(|lock| lock.databases);
     if let Some(earlier) = held.find(|locked| (0..REDIS_DATABASES).all(|database| locked.contains(database)))
@@ -94,9 +100,8 @@ fn databases_to_lock(client: &Client, source: &Source, selection: &Selection<'_>
         return Ok(earlier);
     }
     let keyspace = source.connect()?.info("keyspace").unwrap_or_default();
-    let used = keyspace
-        .keys()
-        .filter_map(|name| selection.check_target(name.strip_prefix("db")?.parse().ok()?).ok());
+    let used =
+        keyspace.keys().filter_map(|name| selection.target(name.strip_prefix("db")?.parse().ok()?)?.ok());
     Ok(Databases::of((0..REDIS_DATABASES).chain(used)).expect("the range is not empty"))
 }
 

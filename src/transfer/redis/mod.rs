@@ -6,6 +6,7 @@
 //! The source is not trusted: whatever it sends takes bounded memory, and at most half of the free space in `$TMPDIR`.
 
 pub mod applier;
+mod certificates;
 mod compare;
 mod conditions;
 pub mod connection;
@@ -29,8 +30,8 @@ use indicatif::ProgressBar;
 
 /// Makes a cluster ready for an import. That may take a question to the operator.
 pub trait Prepare {
-    /// Returns whether it is worth finding out what an import into `database`, or into all of them, would replace.
-    fn must_look(&self, client: &Client, database: Option<u8>) -> Result<bool>;
+    /// Returns whether it is worth finding out what an import into `databases` would replace.
+    fn must_look(&self, client: &Client, databases: Databases) -> Result<bool>;
     /// Is called once, before anything is changed. Fails unless the operator agrees to what `contents` would do.
     fn admit(&self, client: &Client, contents: &Contents, overlap: &Overlap) -> Result<Consent>;
     /// Is called before `contents` are written.

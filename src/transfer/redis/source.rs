@@ -1,5 +1,6 @@
 //! The address and the credentials of the server that is imported.
 
+use super::certificates::SourceVerifier;
 use super::connection::{Connection, IO_TIMEOUT, Reply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::tls::{CaBundle, crypto_provider};
@@ -104,7 +105,12 @@ impl Source {
 }
 
 fn tls_config(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>> {
-    let mut config = CaBundle::open(ca)?.client_config();
+    let bundle = CaBundle::open(ca)?;
+    let mut config = bundle.client_config();
+    let listed = CertificateDer::pem_file_iter(ca).into_iter().flatten().flatten().collect();
+    Arc::make_mut(&mut config)
+        .dangerous()
+        .set_certificate_verifier(Arc::new(SourceVerifier { bundle, listed }));
     if let Some((certificate, key)) = identity {
         let unreadable = |path: &Path, error: &dyn std::fmt::Display| {
             Error::new(ErrorCode::Usage, format!("cannot use {}: {error}", path.display()))

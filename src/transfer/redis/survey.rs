@@ -130,9 +130,10 @@ fn evaluate(info: &BTreeMap<String, String>, is_partial: bool) -> Survey {
     }
     if !matches!(field("maxmemory_policy"), "" | "noeviction") && field("maxmemory") != "0" {
         survey.notes.push(format!(
-            "the source evicts keys ({}); for a cache, run `catstore database set DATABASE --max-size {} --evict`",
+            "the source evicts keys ({}); for a cache, run `catstore database set DATABASE --max-size {}B --evict{}`",
             field("maxmemory_policy"),
-            field("maxmemory")
+            field("maxmemory"),
+            if field("maxmemory_policy").starts_with("volatile") { "=volatile-lru" } else { "" }
         ));
     }
     survey.notes.extend(replication_flaw(info).map(|flaw| format!("{flaw} after a live import")));

@@ -139,8 +139,8 @@ impl Chart {
         match event {
             Event::Key(event) => self.add_write(event),
             Event::Flush(mut flush) => {
-                flush.counts.retain(|(database, count)| self.selects(*database) && *count > 0);
-                self.pending_flushes = flush.counts;
+                flush.counts.retain(|(database, _)| self.selects(*database));
+                self.pending_flushes.append(&mut flush.counts);
             }
             Event::Commit(time) => self.commit(time),
             Event::UndoneElement { .. } => {}

@@ -14,7 +14,7 @@ use std::fmt;
 pub(super) const MARKER_PATH: &str = "repository.json";
 const MANIFEST_NAME: &str = "manifest.json";
 /// The version of this layout. Rows and entries have versions of their own.
-pub(super) const FORMAT: u32 = 5;
+pub(super) const FORMAT: u32 = 6;
 const HANDOVER_SUFFIX: &str = ".handover";
 
 /// Says which layout a repository has.

@@ -118,7 +118,7 @@ fn find_revisions(
                 revision.undo = event.undo;
                 revision.version = event.version;
             }
-            Event::Flush(flush) if flush.slots.contains(slot(key)) => {
+            Event::Flush(flush) if flush.emptied_slots().contains(slot(key)) => {
                 pending = Some(Revision { writes: 1, version: flush.version, ..Revision::default() });
             }
             Event::Commit(time) => {

@@ -5,6 +5,7 @@ use super::catalog::{Catalog, Cut};
 use super::playback::replay_database;
 use super::route::{ChainReader, Check, Route, scratch_error};
 use super::window::Reader;
+use crate::access::Databases;
 use crate::api::slots::{database_slots, slot};
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
@@ -61,7 +62,7 @@ impl<'a> Moment<'a> {
             scratch,
             time: complete_until,
             routes: routes.collect::<Result<_>>().map_err(add_advice)?,
-            database: options.database,
+            database: options.database.filter(|only| options.numbering.databases() == Databases::only(*only)),
             replay: None,
         })
     }

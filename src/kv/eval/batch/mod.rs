@@ -200,6 +200,13 @@ impl<'a> Batch<'a> {
     fn commit(&mut self, changes: StateChanges) -> Result<(), Failure> {
         if !self.hints.waiters.is_empty() {
             self.overlay.pending_rows().for_each(|row| self.hints.waiters.signal(row));
+            for instruction in self.overlay.pending_instructions() {
+                if let Instruction::Flush(flush) = instruction
+                    && let Some(databases) = flush.databases()
+                {
+                    self.hints.waiters.signal_databases(databases);
+                }
+            }
         }
         self.written_rows += self.overlay.pending_row_count();
         self.overlay.commit().map_err(Failure::Storage)?;
@@ -239,7 +246,10 @@ impl<'a> Batch<'a> {
         let is_harmless = |instruction: &Instruction| {
             matches!(
                 instruction,
-                Instruction::Notify(_) | Instruction::Origin(_) | Instruction::AdvanceExpiryCursor(_)
+                Instruction::Notify(_)
+                    | Instruction::Origin(_)
+                    | Instruction::AdvanceExpiryCursor(_)
+                    | Instruction::Flush(_)
             )
         };
         !self.sealed
@@ -402,7 +412,7 @@ impl<'a> Batch<'a> {
     fn record_cleanup(&mut self, command: &InternalCommand, result: &Result<Outcome, Failure>) {
         let database = match command {
             InternalCommand::Cleanup => None,
-            InternalCommand::CleanDatabase(database) => Some(*database),
+            InternalCommand::CleanDatabase { database, .. } => Some(*database),
             _ => return,
         };
         let has_more =

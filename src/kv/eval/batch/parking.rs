@@ -98,7 +98,7 @@ impl Batch<'_> {
             let waiters = &mut self.hints.waiters;
             waiters.deferred.extend(waiters.signaled.drain(..));
             let Some(queue) = may_wake.then(|| waiters.deferred.pop_front()).flatten() else { break };
-            let account = Account(queue.0.database());
+            let account = Account(self.state.control.application_of(queue.0.database()));
             let before_us = (self.elapsed_us)().saturating_add(self.price_us());
             self.serve_queue(queue, Effort::Heavy, &mut is_first, callers);
             let after_us = (self.elapsed_us)().saturating_add(self.price_us());

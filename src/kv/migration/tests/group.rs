@@ -183,7 +183,8 @@ impl Group {
     pub fn clean_up(&mut self) {
         self.execute(Transaction::single(InternalCommand::Cleanup)).unwrap();
         for (database, _) in self.published().databases.iter() {
-            self.execute(Transaction::single(InternalCommand::CleanDatabase(database))).unwrap();
+            self.execute(Transaction::single(InternalCommand::CleanDatabase { database, payer: database }))
+                .unwrap();
         }
     }
 

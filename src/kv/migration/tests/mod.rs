@@ -499,10 +499,7 @@ fn a_group_cannot_be_cleared_during_a_migration() {
         assert!(group.execute(Transaction::single(KeyspaceCommand::Clear)).is_err());
     }
     pair.finish();
-    assert!(matches!(
-        pair.source.execute(Transaction::single(KeyspaceCommand::Clear)),
-        Ok(Reply::Integer(1..))
-    ));
+    assert!(matches!(pair.source.execute(Transaction::single(KeyspaceCommand::Clear)), Ok(Reply::Counts(_))));
 }
 
 /// Runs a migration while writes arrive faster than it can copy them. The second argument of `is_done` indicates

@@ -1,5 +1,5 @@
 //! The background work of a group, in bounded steps. Each database has steps of its own, for which it pays: they remove its
-//! expired, evicted and unreferenced rows, and its idle uploads.
+//! expired, evicted, flushed and unreferenced rows, and its idle uploads.
 //!
 //! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
 //! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
@@ -7,7 +7,8 @@
 //! cursor, so that rows that must be kept do not prevent it from reaching later ones.
 
 use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
-use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS};
+use crate::kv::model::entry::FlushCause;
+use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS, first_slot};
 use crate::kv::txn::clients::sessions;
 use crate::kv::txn::strings::chunks::{Upload, UploadId, discard_upload};
 use crate::kv::txn::{ExpiryCursors, Published, Txn};
@@ -50,10 +51,11 @@ fn must_log_clock(txn: &Txn<'_>) -> bool {
 pub fn is_due(applied: &Published, cursors: &ExpiryCursors, database: u8, now: u64) -> bool {
     let count = applied.databases.get(database);
     let must_shrink = applied.control.databases.get(&database).is_some_and(|state| {
-        let is_overfull = state.policy.evict && state.overshoot(count) > 0;
+        let is_overfull = state.evicts(count) && state.overshoot(count) > 0;
         is_overfull || state.excess > 0 || state.policy.dropping && count.bytes > 0
     });
     must_shrink
+        || applied.control.floors.contains_key(&database)
         || count.garbage > 0
         || count.uploading > 0
         || count.has_expiry_times() && cursors.is_due(database, now)
@@ -62,7 +64,22 @@ pub fn is_due(applied: &Published, cursors: &ExpiryCursors, database: u8, now: u
 /// Executes [`InternalCommand::CleanDatabase`](crate::kv::types::internal::InternalCommand::CleanDatabase). Returns whether
 /// more remains. Each kind of work makes some progress, even if the others have used up the time.
 pub fn clean_database(txn: &mut Txn<'_>, database: u8) -> Result<bool, Failure> {
-    let mut has_more = txn.shrink_database(database)?;
+    let control = txn.control();
+    if control.policy(database).dropping
+        && !control.is_frozen(database)
+        && control.lock_of(database).is_none()
+    {
+        txn.flush([database].into_iter(), FlushCause::Drop)?;
+    }
+    // The deletions would keep a migration from catching up.
+    let is_throttled =
+        txn.active_throttle().is_some() && txn.migrations().records_changes_to(first_slot(database));
+    let mut has_more = false;
+    if !is_throttled {
+        has_more |= txn.evict_excess(database)?;
+        has_more |= txn.sweep_dead_records(database)?;
+    }
+    txn.lower_excess(database);
     if txn.environment.expiry_cursors.is_due(database, txn.now()) {
         has_more |= txn.expire_keys(database, &mut { txn.config().step_rows }, txn.environment.turn_us)?;
     }

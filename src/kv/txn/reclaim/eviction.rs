@@ -1,11 +1,12 @@
-//! Evicts the keys of a database that have not been used for long, and empties databases that are being dropped.
+//! Evicts the keys of a database that have not been used for long.
 //!
 //! This is a variant of CLOCK (Corbató, 1968). A *sweep* passes over the records in key order, lap after lap. A key's
 //! *last use* is its version, or the version counter at its last remembered read. Each lap samples the last uses of the
 //! keys that it keeps, and their first quartile is the *horizon* of the next lap, which evicts the keys that have not
-//! been used since. `docs/decisions/eviction.md` has the alternatives.
+//! been used since. With `volatile-lru`, the sweep passes over the expiry index instead. `docs/decisions/eviction.md` has the alternatives.
 
 use super::recent_reads::RecentReads;
+use crate::api::Eviction;
 use crate::api::slots::slot;
 use crate::kv::model::entry::Change;
 use crate::kv::model::{DatabaseState, Failure, Key, first_slot, is_staging_key};
@@ -17,9 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::OnceLock;
 
-/// The number of rows in one scan. If this many in a row are newer than the horizon, the oldest of them is evicted, so
-/// that a writer never waits for a whole lap.
+/// The number of rows in one scan.
 const WINDOW_ROWS: usize = 256;
+/// If the sweep has found no victim for this many milliseconds, it evicts the oldest keys that it has seen, so that a
+/// writer never waits for a whole lap.
+const MAX_FRUITLESS_MS: u64 = 1000;
+/// The rows of those keys take up to this many bytes.
+const MAX_CANDIDATE_BYTES: usize = 128 << 10;
 /// A scan ends once the rows of its victims take this many bytes.
 const MAX_VICTIM_BYTES: usize = 8 << 10;
 /// The number of last uses from which a horizon is chosen.
@@ -57,38 +62,70 @@ struct Victim {
 
 #[derive(Debug, Default)]
 struct Sweep {
+    /// Which keys it passes over.
+    eviction: Eviction,
     /// The row at which the next scan starts.
     hand: Vec<u8>,
     horizon: u64,
     victims: BTreeSet<Victim>,
     adjacent_victims: usize,
-    /// The number of keys that were kept since the last victim, and the oldest of them.
-    adjacent_kept: usize,
-    oldest_kept: Option<Victim>,
+    /// When the search for the next victim began, on the group clock.
+    searching_since: Option<u64>,
+    /// The oldest keys that this search has kept, and the size of their rows.
+    candidates: BTreeSet<Victim>,
+    candidate_bytes: usize,
     /// The number of keys that this lap has kept, and a uniform sample of their last uses.
     kept: u64,
     sample: Vec<u64>,
 }
 
 impl Sweep {
-    /// Scans the next records of `database` for victims. Returns whether that has completed a lap.
-    fn advance(&mut self, txn: &Txn<'_>, database: u8, is_dropping: bool) -> Result<bool, Failure> {
+    /// Scans the next rows of `database` for victims. Returns whether that has completed a lap.
+    fn advance(&mut self, txn: &Txn<'_>, database: u8) -> Result<bool, Failure> {
+        let searching_since = *self.searching_since.get_or_insert(txn.now());
+        let is_lap_complete = self.scan(txn, database)?;
+        if is_lap_complete {
+            self.sample.sort_unstable();
+            self.horizon = self.sample.get(self.sample.len() / 4).copied().unwrap_or(0);
+            self.sample.clear();
+            self.kept = 0;
+        }
+        if self.victims.is_empty() && txn.now() - searching_since.min(txn.now()) >= MAX_FRUITLESS_MS {
+            // The newer half is too likely to be in use.
+            let count = self.candidates.len().div_ceil(2);
+            self.victims = std::mem::take(&mut self.candidates).into_iter().take(count).collect();
+        }
+        if !self.victims.is_empty() {
+            self.end_search();
+        }
+        Ok(is_lap_complete)
+    }
+
+    fn end_search(&mut self) {
+        self.searching_since = None;
+        self.candidates.clear();
+        self.candidate_bytes = 0;
+    }
+
+    fn scan(&mut self, txn: &Txn<'_>, database: u8) -> Result<bool, Failure> {
+        let ranges = if self.eviction == Eviction::Volatile {
+            vec![(txn.environment.expiry_cursors.start(database), keys::expiries_from(database, u64::MAX))]
+        } else {
+            keys::database_ranges(database)
+        };
         let hand = std::mem::take(&mut self.hand);
         let mut rows = 0;
         let mut victim_bytes = 0;
-        for (from, to) in keys::database_ranges(database) {
+        for (from, to) in ranges {
             txn.scan(from.as_slice().max(&hand), &to, |row, value| {
-                let key = keys::record_key(row).unwrap_or_default();
-                let (meta, _) = record::decode_meta(value)?;
-                if is_dropping || !txn.is_being_staged(key, &meta) {
+                if let Some((key, meta)) = txn.evictable_key(row, value)? {
                     let last_use = txn.last_use(key, &meta);
-                    if (is_dropping || last_use <= self.horizon)
-                        && self.adjacent_victims < MAX_ADJACENT_VICTIMS
-                    {
-                        self.choose(Victim { last_use, row: row.to_vec() });
-                        victim_bytes += row.len();
+                    if last_use <= self.horizon && self.adjacent_victims < MAX_ADJACENT_VICTIMS {
+                        self.victims.insert(Victim { last_use, row: keys::record(key) });
+                        self.adjacent_victims += 1;
+                        victim_bytes += key.len();
                     } else {
-                        self.keep(row, last_use, txn.random());
+                        self.keep(key, last_use, txn.random());
                     }
                 }
                 rows += 1;
@@ -102,21 +139,10 @@ impl Sweep {
                 return Ok(false);
             }
         }
-        self.sample.sort_unstable();
-        self.horizon = self.sample.get(self.sample.len() / 4).copied().unwrap_or(0);
-        self.sample.clear();
-        self.kept = 0;
         Ok(true)
     }
 
-    fn choose(&mut self, victim: Victim) {
-        self.victims.insert(victim);
-        self.adjacent_victims += 1;
-        self.adjacent_kept = 0;
-        self.oldest_kept = None;
-    }
-
-    fn keep(&mut self, row: &[u8], last_use: u64, random: u64) {
+    fn keep(&mut self, key: &[u8], last_use: u64, random: u64) {
         // Reservoir sampling (Vitter, 1985).
         self.kept += 1;
         if self.sample.len() < SAMPLE_SIZE {
@@ -124,16 +150,19 @@ impl Sweep {
         } else if let Some(sampled) = self.sample.get_mut((random % self.kept) as usize) {
             *sampled = last_use;
         }
-
         self.adjacent_victims = 0;
-        self.adjacent_kept += 1;
-        if self.oldest_kept.as_ref().is_none_or(|oldest| last_use < oldest.last_use) {
-            self.oldest_kept = Some(Victim { last_use, row: row.to_vec() });
+
+        let is_full = self.candidate_bytes >= MAX_CANDIDATE_BYTES;
+        if is_full && self.candidates.last().is_some_and(|newest| newest.last_use <= last_use) {
+            return;
         }
-        if self.adjacent_kept >= WINDOW_ROWS
-            && let Some(oldest) = self.oldest_kept.take()
-        {
-            self.choose(oldest);
+        let row = keys::record(key);
+        let bytes = row.len();
+        if self.candidates.insert(Victim { last_use, row }) {
+            self.candidate_bytes += bytes;
+        }
+        if is_full && let Some(newest) = self.candidates.pop_last() {
+            self.candidate_bytes -= newest.row.len();
         }
     }
 }
@@ -141,7 +170,7 @@ impl Sweep {
 impl Txn<'_> {
     /// Starts to remember reads, if the group serves `database` and may evict from it.
     pub(in crate::kv::txn) fn prepare_for_eviction(&self, database: u8) {
-        if self.control().policy(database).evict && self.serves(first_slot(database)) {
+        if self.control().policy(database).evict.is_on() && self.serves(first_slot(database)) {
             self.environment
                 .applied
                 .evictor
@@ -152,7 +181,7 @@ impl Txn<'_> {
 
     #[inline(never)]
     pub(in crate::kv::txn) fn remember_read(&self, key: &Key) {
-        if self.control().policy(key.database()).evict
+        if self.control().policy(key.database()).evict.is_on()
             && let Some(reads) = self.environment.applied.evictor.reads.get()
         {
             reads.record(key, self.counters().version);
@@ -162,56 +191,46 @@ impl Txn<'_> {
     /// Takes one step to evict what writers have added to `database` beyond its limit. Returns whether more remains.
     pub fn evict_overshoot(&mut self, database: u8) -> Result<bool, Failure> {
         let Some(state) = self.limited(database) else { return Ok(false) };
-        let bytes = self.removable_bytes(database).saturating_sub(state.excess);
-        Ok(self.remove_keys(database, state, bytes)? < bytes)
+        let bytes = self.evictable_bytes(database).saturating_sub(state.excess);
+        Ok(self.evict(database, state.policy.evict, bytes)? < bytes)
     }
 
-    /// Takes one step to shrink `database` if it is above its limit or is being dropped. Returns whether to continue.
-    pub(super) fn shrink_database(&mut self, database: u8) -> Result<bool, Failure> {
-        let Some(state) = self.limited(database) else { return Ok(false) };
-        // The deletions would keep a migration from catching up.
-        let is_throttled =
-            self.active_throttle().is_some() && self.migrations().records_changes_to(first_slot(database));
-        let bytes = if is_throttled { 0 } else { self.removable_bytes(database) };
-        let removed = if bytes > 0 { self.remove_keys(database, state, bytes)? } else { 0 };
-        if removed > 0 && removed >= bytes && state.policy.dropping {
-            self.request_compaction();
-        }
-
-        // Writers must not take back what the database has lost of its excess.
-        if let Some(state) = self.limited(database) {
-            let excess = state.overshoot(self.count_of(database));
-            if excess < state.excess {
-                self.control_mut().databases.insert(database, DatabaseState { excess, ..state });
-            }
-        }
-        Ok(removed < bytes)
+    /// Takes one step to evict all that `database` has beyond its limit. Returns whether more remains.
+    pub(super) fn evict_excess(&mut self, database: u8) -> Result<bool, Failure> {
+        let bytes = self.evictable_bytes(database);
+        Ok(self.evict(database, self.control().policy(database).evict, bytes)? < bytes)
     }
 
-    /// Returns how many bytes of keys the policy of `database` tells this group to remove now. A database that the
+    /// Keeps writers from taking back what `database` has lost of its excess.
+    pub(super) fn lower_excess(&mut self, database: u8) {
+        let Some(state) = self.limited(database) else { return };
+        let excess = state.overshoot(self.count_of(database));
+        if excess < state.excess {
+            self.control_mut().databases.insert(database, DatabaseState { excess, ..state });
+        }
+    }
+
+    /// Returns how many bytes of keys the policy of `database` tells this group to evict now. A database that the
     /// group is still importing has no count, and so none.
-    fn removable_bytes(&mut self, database: u8) -> u64 {
+    fn evictable_bytes(&mut self, database: u8) -> u64 {
         let Some(state) = self.limited(database) else { return 0 };
-        if self.control().is_frozen(database) || self.control().lock_of(database).is_some() {
-            return 0;
-        }
         let count = self.count_of(database);
-        let key_bytes = count.key_bytes().unsigned_abs();
-        if state.policy.dropping {
-            key_bytes
-        } else if state.policy.evict {
-            state.overshoot(count).min(key_bytes)
-        } else {
-            0
-        }
+        let is_held = self.control().is_frozen(database) || self.control().lock_of(database).is_some();
+        if state.evicts(count) && !is_held { state.overshoot(count) } else { 0 }
     }
 
-    /// Removes keys until they add up to `bytes`, or the step is over. Returns their size.
-    fn remove_keys(&mut self, database: u8, state: DatabaseState, bytes: u64) -> Result<u64, Failure> {
+    /// Evicts keys until they add up to `bytes`, or the step is over. Returns their size.
+    fn evict(&mut self, database: u8, eviction: Eviction, bytes: u64) -> Result<u64, Failure> {
         /// One lap is finished, the next finds a horizon, and the third must find a victim if there can be any.
         const MAX_FRUITLESS_LAPS: usize = 3;
         let mut sweeps = self.environment.applied.evictor.sweeps.lock();
         let sweep = sweeps.entry(database).or_default();
+        if sweep.eviction != eviction {
+            *sweep = Sweep { eviction, ..Sweep::default() };
+        }
+        if bytes == 0 {
+            sweep.end_search();
+        }
         let mut removed = 0;
         let mut fruitless_laps = 0;
         for turn in 0..self.config().step_rows {
@@ -222,28 +241,37 @@ impl Txn<'_> {
                 if fruitless_laps == MAX_FRUITLESS_LAPS {
                     break;
                 }
-                fruitless_laps += usize::from(sweep.advance(self, database, state.policy.dropping)?);
+                fruitless_laps += usize::from(sweep.advance(self, database)?);
                 continue;
             };
+            // Any write since the scan, such as one that has removed the TTL, counts as a use.
             let Some((key, stored)) = keys::record_key(&row).zip(self.load(&row)?) else { continue };
-            let is_used_again = !state.policy.dropping && self.last_use(key, &stored.meta) > last_use;
-            if is_used_again || !self.serves(slot(key)) {
+            let is_used_again = self.last_use(key, &stored.meta) > last_use;
+            if is_used_again || self.control().is_dead(key, &stored.meta) || !self.serves(slot(key)) {
                 continue;
             }
-            if state.policy.dropping {
-                self.without_notifications(|txn| txn.delete_record(key, &stored, Change::Delete))?;
-            } else if is_expired(&stored.meta, self.now()) {
-                self.delete_record(key, &stored, Change::Expired)?;
-            } else {
-                self.delete_record(key, &stored, Change::Evicted)?;
-            }
+            let change = if is_expired(&stored.meta, self.now()) { Change::Expired } else { Change::Evicted };
+            self.delete_record(key, &stored, change)?;
             removed += key.len() as u64 + stored.meta.logical_size();
             fruitless_laps = 0;
         }
         Ok(removed)
     }
 
-    fn is_step_over(&self) -> bool {
+    /// Returns the key and the metadata for a record or a row of the expiry index, unless that key must not be evicted.
+    fn evictable_key<'r>(&self, row: &'r [u8], value: &[u8]) -> Result<Option<(&'r [u8], Meta)>, Failure> {
+        let found = match keys::decode_expiry(row) {
+            // The index also has the hashes in which only fields have a TTL.
+            Some((_, key)) => {
+                let meta = self.load(&keys::record(key))?.map(|stored| stored.meta);
+                meta.filter(|meta| meta.expires.is_some()).map(|meta| (key, meta))
+            }
+            None => Some((keys::record_key(row).unwrap_or_default(), record::decode_meta(value)?.0)),
+        };
+        Ok(found.filter(|(key, meta)| !self.is_being_staged(key, meta) && !self.control().is_dead(key, meta)))
+    }
+
+    pub(super) fn is_step_over(&self) -> bool {
         self.overlay.pending_bytes() >= MAX_STEP_BYTES
             || self.budget.spent_us() >= self.environment.turn_us / 2
     }

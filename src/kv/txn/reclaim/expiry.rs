@@ -58,7 +58,7 @@ impl ExpiryCursors {
     }
 
     /// Returns where a scan starts. It also finds the rows of the entries that have not been applied.
-    fn start(&self, database: u8) -> Vec<u8> {
+    pub(super) fn start(&self, database: u8) -> Vec<u8> {
         match self.rows.get(&database) {
             Some(cursor) => cursor.to_vec().min(keys::expiries_from(database, self.clock)),
             None => keys::expiries_from(database, 0),
@@ -120,7 +120,9 @@ impl Txn<'_> {
         }
         match self.load(&keys::record(key))?.filter(|stored| stored.meta.due_at() == Some(time)) {
             None => self.delete_row(row).map(|()| 1),
-            Some(stored) if is_expired(&stored.meta, self.now()) => {
+            Some(stored)
+                if is_expired(&stored.meta, self.now()) || self.control().is_dead(key, &stored.meta) =>
+            {
                 self.delete_record(key, &stored, Change::Expired).map(|()| 1)
             }
             Some(_) => self.expire_fields(&Key::from_stored(key.to_vec().into())?, allowance),

@@ -3,5 +3,6 @@
 pub mod cleanup;
 pub mod eviction;
 pub mod expiry;
+mod flush;
 pub mod garbage;
 mod recent_reads;

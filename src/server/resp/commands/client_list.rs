@@ -2,6 +2,7 @@
 //! database, or all of them for an admin.
 
 use super::{CommandResult, Handler, Spec, bulk, row};
+use crate::access::Numbering;
 use crate::access::Role;
 use crate::activity::clients::{Connected, Progress, Settings};
 use crate::kv::types::args::{Args, SYNTAX, excerpt};
@@ -48,21 +49,27 @@ async fn list(session: &Session, args: &Args<'_>) -> CommandResult {
     let node = session.node.clone();
     let caller = session.caller()?.clone();
     let permit = pools::REPORTS.acquire(caller.tenant(), 1).await;
+    let numbering = session.numbering;
     let listing = blocking(move || {
         let _permit = permit;
         let mut clients = node.activity.clients.visible_to(&caller);
         clients.retain(|client| ids.is_empty() || ids.contains(&client.id));
         clients.retain(|client| kind.is_none_or(|kind| kind == Some(client.is_subscriber())));
-        Ok(bulk(clients.iter().map(|client| describe(client)).collect::<String>()))
+        Ok(bulk(clients.iter().map(|client| describe(client, numbering)).collect::<String>()))
     });
     listing.await.map_err(|error| from_error(&error))
 }
 
 pub(super) fn info(session: &Session) -> Reply {
-    session.node.activity.clients.get(session.id).map_or(Reply::Nil, |client| bulk(describe(&client)))
+    session
+        .node
+        .activity
+        .clients
+        .get(session.id)
+        .map_or(Reply::Nil, |client| bulk(describe(&client, session.numbering)))
 }
 
-fn describe(client: &Connected) -> String {
+fn describe(client: &Connected, numbering: Numbering) -> String {
     let Settings {
         name,
         token_name,
@@ -76,6 +83,7 @@ fn describe(client: &Connected) -> String {
     let Progress { command, commands, queued, input, input_capacity, arguments, output, .. } =
         *client.progress.lock();
     let (multi, multi_bytes) = queued.map_or((-1, 0), |(count, bytes)| (count as i64, bytes));
+    let database = numbering.shown(database);
     let user = token_name.as_deref().unwrap_or(DEFAULT_USER);
     // All output is in one buffer, so there is no list of replies (`oll`).
     format!(

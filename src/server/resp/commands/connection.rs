@@ -168,10 +168,10 @@ fn reset(session: &mut Session, _: &Args<'_>) -> CommandResult {
 }
 
 fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    let database = args.database_at(1)?;
-    session.check_selectable(database)?;
-    session.database = database;
-    Ok(Reply::Ok)
+    let number = args.database_number_at(1)?;
+    session.check_selectable(number)?;
+    session.select(number);
+    session.check_selected().map(|()| Reply::Ok)
 }
 
 /// `AUTH [username] password`. The password is a token, and the username is ignored. A client that needs no token
@@ -204,7 +204,7 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
             // Clients send commands without waiting for this reply. Those must not run with more rights than the token
             // would have given, so the session gets one that is never valid.
             if is_admin_by_default {
-                session.caller = None;
+                session.set_caller(None);
                 session.token = DATABASE_TOKEN_PREFIX.into();
             }
             return Err(login_error(&error));
@@ -224,8 +224,7 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
         session.closing = true;
         return Err(CommandError::from(format!("ERR {error}")).with_kind(CommandErrorKind::Limit));
     }
-    session.database = caller.own_database().unwrap_or(session.database);
-    session.caller = Some(caller);
+    session.set_caller(Some(caller));
     session.token = session.connection.with_token(<[u8]>::to_vec);
     Ok(Reply::Ok)
 }

@@ -107,7 +107,7 @@ GET <pattern> [<pattern> ...]
 RESETSTAT
     Reset the statistics of commands, errors, hits and misses on this node.
 SET <parameter> <value> [<parameter> <value> ...]
-    Set notify-keyspace-events in the whole cluster, or a parameter of the slow log on this node.",
+    Set notify-keyspace-events on all nodes, or a parameter of the slow log on this node.",
     ),
     (
         "function",

@@ -1,12 +1,13 @@
 //! Commands on a whole database: `DBSIZE`, `FLUSHDB`, `FLUSHALL`, `KEYS`, `RANDOMKEY` and `SCAN`.
 
 use super::{CommandResult, Handler, Spec, bulk, row};
-use crate::access::Caller;
+use crate::access::{Caller, Databases};
 use crate::api::slots::{database_prefix, hash_slot, split_database, stored_key};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
-use crate::kv::types::args::{Args, SYNTAX};
+use crate::kv::types::args::Args;
+use crate::kv::types::keyspace::parse_flush;
 use crate::kv::types::scan::{KeyScan, MAX_PAGE_KEYS, parse_scan};
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, ListQuery, MAX_KEY_LEN, Reply};
@@ -21,20 +22,8 @@ use std::time::Duration;
 
 pub(super) const COMMANDS: &[Spec] = &[
     row("dbsize", 1, "readonly fast", NO_KEYS, Handler::Keyspace(|session, _| Box::pin(size(session)))),
-    row(
-        "flushall",
-        -1,
-        "write",
-        NO_KEYS,
-        Handler::Keyspace(|session, args| Box::pin(flush(session, args, None))),
-    ),
-    row(
-        "flushdb",
-        -1,
-        "write",
-        NO_KEYS,
-        Handler::Keyspace(|session, args| Box::pin(flush(session, args, Some(args.database)))),
-    ),
+    row("flushall", -1, "write", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(flush(session, args)))),
+    row("flushdb", -1, "write", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(flush(session, args)))),
     row("keys", 2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(keys(session, args)))),
     row("randomkey", 1, "readonly", NO_KEYS, Handler::Keyspace(|session, _| Box::pin(random_key(session)))),
     row("scan", -2, "readonly", NO_KEYS, Handler::Keyspace(|session, args| Box::pin(scan(session, args)))),
@@ -51,7 +40,6 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn size(session: &Session) -> CommandResult {
     let caller = session.caller()?;
-    caller.check_database(Some(session.database)).map_err(|error| from_error(&error))?;
     let counts = session
         .node
         .router
@@ -60,18 +48,31 @@ async fn size(session: &Session) -> CommandResult {
     Ok(Reply::Integer(counts.map_err(|error| from_error(&error))?.get(session.database).keys))
 }
 
-/// `FLUSHDB`, or `FLUSHALL` if `database` is `None`. A database's token and the cluster port have only one.
-async fn flush(session: &Session, args: &Args<'_>, database: Option<u8>) -> CommandResult {
+/// Returns the databases that `FLUSHDB` or `FLUSHALL` empties. The cluster port has only one.
+pub(in crate::server::resp) fn flushed_databases(
+    session: &Session,
+    args: &Args<'_>,
+) -> Result<Databases, CommandError> {
+    let databases = parse_flush(args)?;
+    Ok(session.port_database().map_or(databases, Databases::only))
+}
+
+async fn flush(session: &Session, args: &Args<'_>) -> CommandResult {
     let caller = session.caller()?;
-    let database = database.or(caller.own_database()).or(session.port_database());
-    caller.check_database(database).map_err(|error| from_error(&error))?;
-    if args.len() > 2 || args.len() == 2 && !matches!(&args.option(1)[..], "ASYNC" | "SYNC") {
-        return Err(SYNTAX);
-    }
-    let what = database.map_or("FLUSHALL".to_owned(), |database| format!("FLUSHDB of database {database}"));
-    let what = with_restore_point(&session.node, caller, database, what).await;
+    let databases = flushed_databases(session, args)?;
+    let first = (databases != Databases::ALL).then(|| databases.first());
+    let what = match first {
+        Some(_) => {
+            let view = session.node.view();
+            let labels: Vec<String> =
+                databases.iter().map(|database| view.database_label(database)).collect();
+            format!("{} of database {}", args.option(0), labels.join(", "))
+        }
+        None => "FLUSHALL".to_owned(),
+    };
+    let what = with_restore_point(&session.node, caller, first, what).await;
     let scope = session.scope();
-    let flush = session.node.router.flush(caller, database, &scope, Options::new(DEFAULT_TIMEOUT));
+    let flush = session.node.router.flush(caller, databases, &scope, Options::new(DEFAULT_TIMEOUT));
     let flushed = audited(&session.node, &session.connection, what, flush).await;
     flushed.map(|()| Reply::Ok).map_err(|error| from_error(&error))
 }

@@ -17,6 +17,7 @@ mod tracking;
 mod wait;
 
 pub(super) use cluster::{CROSS_SLOT, moved, slot_of};
+pub(super) use keyspace::flushed_databases;
 pub(super) use persistence::NO_REPLICAS;
 pub(super) use script::{fetch_script, lacks_script, parse_function};
 pub(super) use wait::await_replicas;
@@ -319,6 +320,26 @@ impl Spec {
 
     pub(super) fn has(&self, behavior: Behavior) -> bool {
         self.behaviors.contains(&behavior)
+    }
+
+    /// Returns whether the command works on the keys of the selected database.
+    pub(super) fn needs_database(&self) -> bool {
+        match self.handler {
+            Handler::Data(_) => !has_flag(self.flags, "pubsub"),
+            Handler::Keyspace(_) | Handler::Control(Control::Watch) => true,
+            Handler::Session(_)
+            | Handler::Offloaded(_)
+            | Handler::Libraries
+            | Handler::Control(_)
+            | Handler::Subscription(_)
+            | Handler::Monitor
+            | Handler::Sync => false,
+        }
+    }
+
+    /// Returns whether the command is `FLUSHDB` or `FLUSHALL`.
+    pub(super) fn is_flush(&self) -> bool {
+        matches!(self.handler, Handler::Keyspace(_)) && self.role == Role::Write
     }
 
     pub(super) fn is_exec(&self) -> bool {

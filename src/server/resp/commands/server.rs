@@ -5,11 +5,10 @@ use super::topology::{is_read_only, own_port, replication_info};
 use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
 use crate::api::DatabasePolicy;
-use crate::api::slots::DATABASE_COUNT;
 use crate::clock::wall_clock_us;
 use crate::kv::types::args::{Args, excerpt, wrong_arity};
 use crate::kv::types::info::{
-    REDIS_VERSION, eviction_policy, format_section, keyspace_info, limit_info, memory_info, selects_section,
+    REDIS_VERSION, format_section, keyspace_info, limit_info, memory_info, selects_section,
 };
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, DatabaseCounts, NotifyFlags, Reply, glob};
@@ -80,21 +79,17 @@ fn settings(list: &'static str) -> impl Iterator<Item = (&'static str, &'static 
     list.split(' ').filter_map(|setting| setting.split_once('='))
 }
 
-/// Returns the policy of the selected database, or the default if the client may not use that database.
 fn selected_policy(session: &Session) -> DatabasePolicy {
-    if !session.caller().is_ok_and(|caller| caller.databases().contains(session.database)) {
-        return DatabasePolicy::default();
-    }
-    session.node.view().databases.get(&session.database).map(|settings| settings.policy).unwrap_or_default()
+    session.node.view().policy(session.database)
 }
 
 /// Returns the read-only parameters that concern databases.
 fn database_settings(session: &Session) -> [(&'static str, String); 3] {
     let policy = selected_policy(session);
     [
-        ("databases", DATABASE_COUNT.to_string()),
+        ("databases", session.numbering.count().to_string()),
         ("maxmemory", policy.max_size.unwrap_or(0).to_string()),
-        ("maxmemory-policy", eviction_policy(&policy).to_owned()),
+        ("maxmemory-policy", policy.evict.as_str().to_owned()),
     ]
 }
 
@@ -140,7 +135,7 @@ fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
     Ok(Reply::Array(vec![bulk((now / 1_000_000).to_string()), bulk((now % 1_000_000).to_string())]))
 }
 
-/// Changes `notify-keyspace-events` in the whole cluster, or the slow log of this node. Another setting is accepted only
+/// Changes the `notify-keyspace-events` of the client, or the slow log of this node. Another setting is accepted only
 /// if that would change nothing that a client can observe.
 async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
     let mut notifications = None;
@@ -173,10 +168,10 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
         }
     }
     if let Some(flags) = notifications {
-        let before = session.node.view().notify_flags;
+        let before = session.node.notify_flags(session.caller()?);
         session.node.set_notifications(session.caller()?, flags).await.map_err(|error| from_error(&error))?;
-        // A token for some databases changes nothing, and applications repeat the setting whenever they connect.
-        if flags.0 != before && session.caller()?.check_database(None).is_ok() {
+        // Applications repeat the setting whenever they connect.
+        if flags != before {
             session.audit(format_args!("CONFIG SET {NOTIFICATIONS_SETTING} \"{flags}\""));
         }
     }
@@ -211,7 +206,7 @@ async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
     let patterns: Vec<Vec<u8>> = args.rest(2).iter().map(|pattern| pattern.to_ascii_lowercase()).collect();
     let mut matcher = glob::limited_to(MAX_CONFIG_MATCH_STEPS);
     let mut found = Vec::new();
-    let notifications = NotifyFlags(session.node.view().notify_flags).to_string();
+    let notifications = session.node.notify_flags(session.caller()?).to_string();
     let mut variable = vec![
         (NOTIFICATIONS_SETTING, notifications),
         ("maxclients", session.connection.client_permits().to_string()),
@@ -340,7 +335,7 @@ async fn info_section(session: &Session, title: &str, counts: &OnceCell<InfoCoun
         "Keyspace" => {
             let InfoCounts { all, selected } = counts().await;
             let counts = all.as_ref().or(selected.as_ref())?;
-            counts.iter().filter(|(_, count)| count.keys > 0).map(keyspace_info).collect()
+            keyspace_info(counts.iter(), session.numbering)
         }
         _ => return None,
     })

@@ -3,6 +3,7 @@
 use super::{CommandResult, bulk, fields};
 use crate::activity::slow_log::{Log, Logged, MAX_ENTRIES};
 use crate::activity::{RequestStats, Statistics};
+use crate::api::Lookups;
 use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::{CommandError, Reply, parse_integer};
 use crate::server::resp::session::Session;
@@ -124,17 +125,42 @@ pub(super) fn latency_histogram(session: &Session, args: &Args<'_>) -> CommandRe
 
 /// The fields of `INFO stats` that count requests. Like the following functions, it separates them by spaces.
 pub(super) fn totals(session: &Session) -> Option<String> {
+    if !session.caller.as_ref()?.has_all_databases() {
+        return Some(totals_of_own_databases(session));
+    }
     let metrics = &session.node.metrics;
     let rate = session.node.activity.history.lock().rate;
-    with_statistics(session, |statistics @ Statistics { hits, misses, errors, .. }| {
-        format!(
-            "total_commands_processed:{} instantaneous_ops_per_sec:{rate:.0} total_net_input_bytes:{} \
+    with_statistics(
+        session,
+        |statistics @ Statistics { lookups: Lookups { hits, misses }, errors, .. }| {
+            format!(
+                "total_commands_processed:{} instantaneous_ops_per_sec:{rate:.0} total_net_input_bytes:{} \
              total_net_output_bytes:{} keyspace_hits:{hits} keyspace_misses:{misses} total_error_replies:{errors}",
-            statistics.commands().values().map(|stats| stats.latencies.count()).sum::<u64>(),
-            metrics.redis_input_bytes.load(Relaxed),
-            metrics.redis_output_bytes.load(Relaxed),
-        )
-    })
+                statistics.commands().values().map(|stats| stats.latencies.count()).sum::<u64>(),
+                metrics.redis_input_bytes.load(Relaxed),
+                metrics.redis_output_bytes.load(Relaxed),
+            )
+        },
+    )
+}
+
+fn totals_of_own_databases(session: &Session) -> String {
+    let own = session.numbering.databases();
+    let activity = &session.node.activity;
+    let mut commands = 0;
+    let mut lookups = Lookups::default();
+    for (database, stats) in activity.statistics.lock().databases(&session.node.view()) {
+        if own.contains(database) {
+            commands += stats.commands;
+            lookups += stats.lookups;
+        }
+    }
+    let rates = activity.samples.request_rates();
+    let rate: u64 = own.iter().filter_map(|database| rates.get(&database)).sum();
+    let Lookups { hits, misses } = lookups;
+    format!(
+        "total_commands_processed:{commands} instantaneous_ops_per_sec:{rate} keyspace_hits:{hits} keyspace_misses:{misses}"
+    )
 }
 
 pub(super) fn command_stats(session: &Session) -> Option<String> {

@@ -285,7 +285,7 @@ impl Client {
         }
         if !session.connection.is_admitted() && !session.token.is_empty() {
             // The token was revoked, and may have been restored since.
-            session.caller = session.node.authenticate(&session.token);
+            session.set_caller(session.node.authenticate(&session.token));
         }
         if let Some(caller) = &session.caller {
             transport.traffic = 0;
@@ -323,7 +323,7 @@ impl Client {
 
     /// Looks up the token again, because changes to the tokens also affect open connections.
     fn refresh_caller(&mut self) {
-        self.session.caller = self.session.node.authenticate(&self.session.token);
+        self.session.set_caller(self.session.node.authenticate(&self.session.token));
         self.transport.set_caller(self.session.caller.as_ref());
     }
 
@@ -697,6 +697,9 @@ impl Client {
             (self.session.node.check_restored(), spec.handler)
         {
             return Err(from_error(&error));
+        }
+        if self.session.lacks_database && spec.needs_database() {
+            self.session.check_selected()?;
         }
         Ok(spec)
     }
