@@ -79,8 +79,13 @@ pub fn forge_messages(bug: Bug, membership: &ConfState, last: u64, mut message: 
     [vec![message], forged].concat()
 }
 
-/// [`Bug::ReadMigratedSlot`]: alters a reader's snapshot so that its group appears to serve every slot.
+/// Alters the floors in a reader's snapshot, or makes its group appear to serve every slot.
 pub fn tamper_with_snapshot(bug: Bug, group: u32, snapshot: &mut kv::Snapshot) {
+    if matches!(bug, Bug::FloorTooLow | Bug::FloorTooHigh) {
+        for floor in Arc::make_mut(&mut snapshot.published.control).floors.values_mut() {
+            floor.version = floor.version.saturating_add_signed(if bug == Bug::FloorTooLow { -3 } else { 2 });
+        }
+    }
     if bug == Bug::ReadMigratedSlot {
         let all = SlotSet::from_spans([SlotSpan { first: 0, last: SLOT_COUNT - 1 }]);
         Arc::make_mut(&mut snapshot.published.slots).assign(&all, group);

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 enum Outcome {
     Stored(Meta),
     Removed,
-    /// The group was cleared. No change event represents this, so a watcher must be reset.
+    /// The group was cleared or flushed. No change event represents this, so a watcher must be reset.
     Cleared,
 }
 
@@ -29,6 +29,10 @@ struct Committed {
 }
 
 impl Committed {
+    fn is_cleared(&self) -> bool {
+        matches!(self.outcome, Outcome::Cleared)
+    }
+
     fn stored(&self) -> Option<&Meta> {
         if let Outcome::Stored(meta) = &self.outcome { Some(meta) } else { None }
     }
@@ -61,7 +65,13 @@ pub struct ChangeHistory {
 
 impl ChangeHistory {
     /// Records the effect of an entry on the state `before`, unless another member has applied it already.
-    pub fn record(&mut self, group: u32, index: u64, before: &Published, effect: &Effect) {
+    pub fn record(
+        &mut self,
+        group: u32,
+        index: u64,
+        (before, after): (&Published, &Published),
+        effect: &Effect,
+    ) {
         let log = self.groups.entry(group).or_default();
         if index <= log.applied {
             return;
@@ -84,9 +94,24 @@ impl ChangeHistory {
             let meta = value.as_ref().map(|value| decode_meta(value).expect("a record has a header").0);
             if owns(key) {
                 let outcome = meta.map_or(Outcome::Removed, Outcome::Stored);
-                self.changes.entry(key.to_vec()).or_default().push(Committed { group, index, outcome });
+                let changes = self.changes.entry(key.to_vec()).or_default();
+                let is_swept = value.is_none() && changes.last().is_some_and(Committed::is_cleared);
+                if !is_swept {
+                    changes.push(Committed { group, index, outcome });
+                }
             } else if let Some(meta) = meta {
                 self.imported.insert((group, index), (key.to_vec(), meta));
+            }
+        }
+        if after.control.floors != before.control.floors {
+            for (key, changes) in self.changes.iter_mut().filter(|(key, _)| owns(key)) {
+                if changes
+                    .last()
+                    .and_then(Committed::stored)
+                    .is_some_and(|meta| after.control.is_dead(key, meta))
+                {
+                    changes.push(Committed { group, index, outcome: Outcome::Cleared });
+                }
             }
         }
     }
@@ -145,6 +170,10 @@ impl Mirror {
         let seen = self.seen(&event.key);
         let previous = history.nth_change(&event.key, seen);
         let expected = history.nth_change(&event.key, seen + 1);
+        // In the rows, a transaction that creates and deletes a key looks like the sweep of its dead record.
+        if event.kind == ChangeKind::Delete && previous.is_some_and(Committed::is_cleared) {
+            return Ok(false);
+        }
         self.apply(event, expected)?;
         self.seen.insert(event.key.to_vec(), seen + 1);
         let had_ttl = previous.and_then(Committed::stored).is_some_and(|meta| meta.expires.is_some());

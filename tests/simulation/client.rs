@@ -15,6 +15,7 @@ use crate::upload::Upload;
 use crate::worker::Incoming;
 use crate::workload::{Generator, LARGE_VALUE_SIZE};
 use crate::world::{Caller, Response, World};
+use catstore::internals::access::Databases;
 use catstore::internals::access::{self, Role};
 use catstore::internals::cluster::membership::{index_of, raft_id};
 use catstore::internals::kv::{
@@ -324,7 +325,11 @@ impl Client {
             }
             270 => {
                 sys.count("clear");
-                return Task { group, ..Task::single(KeyspaceCommand::Flush { database: None }) };
+                return Task { group, ..Task::single(KeyspaceCommand::Clear) };
+            }
+            305..=306 => {
+                sys.count("flush");
+                return Task { group, ..Task::single(KeyspaceCommand::Flush(Databases::only(0))) };
             }
             271 => {
                 let digest = InternalCommand::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] };

@@ -24,8 +24,8 @@ const BULK_MEMBERS: u64 = 140;
 /// Parses a Redis command whose arguments are separated by spaces.
 pub fn parse(line: &str) -> Command {
     let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
-    match parse_script_call(0, &arguments) {
-        Ok(ScriptCall::Command(command)) => command,
+    match parse_script_call(0, Default::default(), &arguments) {
+        Ok(ScriptCall::Command { command, .. }) => command,
         other => unreachable!("{line} is parsed as {other:?}"),
     }
 }

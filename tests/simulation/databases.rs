@@ -17,7 +17,7 @@ use catstore::internals::replica::Effect;
 use catstore::internals::store::keys::record;
 use catstore::internals::store::state::View;
 use catstore_client::api::slots::{database_slot, database_slots, stored_key};
-use catstore_client::api::{DatabasePolicy, DatabaseSettings};
+use catstore_client::api::{DatabasePolicy, DatabaseSettings, Eviction};
 use std::collections::BTreeMap;
 
 pub const NUMBERS: [u8; 2] = [1, 254];
@@ -63,11 +63,19 @@ impl Database {
                 .filter(|(row, value)| value.is_none() && row.starts_with(&prefix))
                 .count();
             if removed > 0 {
-                if !(policy.evict || policy.dropping) || before.check_serves(slot).is_err() {
+                let is_sweep = before.control.floors.contains_key(&number);
+                if !(policy.evict == Eviction::AllKeys || policy.dropping || is_sweep)
+                    || before.check_serves(slot).is_err()
+                {
                     return Err(format!("database {number} has lost a key under {policy:?}"));
                 }
-                self.evicted += removed as u64;
+                self.evicted += if is_sweep { 0 } else { removed as u64 };
                 event = Some(if policy.dropping { "dropped database emptied" } else { "key evicted" });
+            }
+            if after.control.floors.get(&number).is_some_and(|floor| floor.version > before.counters.version)
+                && !policy.dropping
+            {
+                return Err(format!("database {number} was flushed under {policy:?}"));
             }
             check_growth(number, policy, before, after)?;
         }
@@ -100,9 +108,12 @@ fn check_growth(
 ) -> Result<(), String> {
     let counts = [before, after].map(|state| state.databases.get(number));
     // The unfinished uploads of a cache have a limit of their own, because they evict nothing.
-    let [old, new] = counts.map(|count| if policy.evict { count.key_bytes() } else { count.bytes } as u64);
+    let [old, new] =
+        counts.map(|count| if policy.evict.is_on() { count.key_bytes() } else { count.bytes } as u64);
     let [old_uploading, uploading] = counts.map(|count| count.uploading as u64);
-    if policy.max_size.is_some_and(|limit| uploading > old_uploading.max(limit)) {
+    if policy.evict == Eviction::AllKeys
+        && policy.max_size.is_some_and(|limit| uploading > old_uploading.max(limit))
+    {
         return Err(format!(
             "the uploads of database {number} have grown to {uploading} bytes under {policy:?}"
         ));
@@ -111,8 +122,9 @@ fn check_growth(
     let allowed = match policy.max_size {
         None if policy.dropping => 0,
         None => u64::MAX,
-        Some(limit) if policy.evict => limit + excess + MAX_GROWTH,
-        Some(limit) => limit + excess + limit / 4,
+        Some(limit) if policy.evict.is_on() => limit + excess + MAX_GROWTH,
+        // One write may cross the limit.
+        Some(limit) => limit + (excess + limit / 4).max(MAX_GROWTH),
     };
     if new > old.max(allowed) {
         return Err(format!("database {number} has grown from {old} to {new} bytes under {policy:?}"));
@@ -203,7 +215,11 @@ impl World {
             1 => {}
             kind => {
                 policy.max_size = Some(self.sys.between(80, 600));
-                policy.evict = kind > 3;
+                policy.evict = match kind {
+                    ..=3 => Eviction::Off,
+                    4 => Eviction::Volatile,
+                    _ => Eviction::AllKeys,
+                };
             }
         }
         let mut journal = self.sys.journal.lock();

@@ -113,10 +113,14 @@ pub enum Bug {
     PolicyNotMigrated,
     /// A router trusts the last migration of a group more than a view that is newer.
     DepartureOutlivesView,
+    /// Readers see a floor that is too low, which revives the last keys before a flush.
+    FloorTooLow,
+    /// Readers see a floor that is too high, which hides the first keys after a flush.
+    FloorTooHigh,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 53] = [
+const BUGS: [(Bug, &str); 55] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -170,6 +174,8 @@ const BUGS: [(Bug, &str); 53] = [
     (Bug::StalePolicyWins, ""),
     (Bug::PolicyNotMigrated, "migrations"),
     (Bug::DepartureOutlivesView, "migrations"),
+    (Bug::FloorTooLow, ""),
+    (Bug::FloorTooHigh, ""),
 ];
 
 /// Maximum number of seeds to try per bug.

@@ -281,7 +281,13 @@ impl StateMachine for Instrumented {
         if at.index > journal.changes.group(*group).applied {
             journal.check_databases(&before, &self.keyspace.publish(), &effect);
         }
-        journal.changes.record(*group, at.index, &before, &effect);
+        let after = self.keyspace.publish();
+        if after.control.floors.keys().any(|database| !before.control.floors.contains_key(database))
+            && before.control.migrations.active_id().is_some()
+        {
+            journal.events.push("flush during a migration");
+        }
+        journal.changes.record(*group, at.index, (&before, &after), &effect);
         // Known only to the first member that applies the entry.
         let evaluated = id.and_then(|id| journal.proposed.remove(&u64::from_le_bytes(id)));
         if let (Effect::Write(rows), Some(evaluated)) = (&effect, &evaluated) {

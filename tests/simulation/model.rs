@@ -259,7 +259,11 @@ impl Model {
             (Command::Keyspace(KeyspaceCommand::List(query)), Reply::Page(page)) => {
                 self.check_page(query, page)
             }
-            (Command::Keyspace(KeyspaceCommand::Flush { .. }), Reply::Flushed(slots)) => {
+            (
+                Command::Keyspace(KeyspaceCommand::Flush(_) | KeyspaceCommand::Clear),
+                Reply::Counts(counts),
+            ) => {
+                let slots = &counts.slots;
                 let flushed = (0..KEY_COUNT).filter(|number| slots.contains(keys::slot(*number)));
                 flushed.for_each(|number| self.expire(number));
                 let flushed = (0..keys::COLLECTION_COUNT)

@@ -29,6 +29,8 @@ const REQUIRED_EVENTS: &[&str] = &[
     "database reused",
     "dropped database emptied",
     "failure during a migration",
+    "flush",
+    "flush during a migration",
     "follower restarted quickly",
     "group clock left out time",
     "hash has rows",

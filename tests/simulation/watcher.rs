@@ -16,8 +16,8 @@ use crate::watch_feed::{self, Feed};
 use crate::world::World;
 use catstore::internals::cluster::topology::Secret;
 use catstore::internals::kv::changes::{
-    ChangeKind, CursorKey, Cut, Event, EventKind, Filter, InitialListing, MAX_VALUE_BYTES, Merge, Need,
-    Query, ReadOutcome, RecordPage, ResetReason, WatchCursor,
+    ChangeKind, CursorKey, Cut, Event, EventKind, FeedRecord, Filter, InitialListing, MAX_VALUE_BYTES, Merge,
+    Need, Query, ReadOutcome, RecordPage, ResetReason, WatchCursor,
 };
 use catstore::internals::kv::{Head, KeyspaceCommand, ListQuery, Page, Reply};
 use catstore::internals::store::doubles::SeededRng;
@@ -373,7 +373,9 @@ impl Watcher {
             let was_read = reads(merge);
             let known = events.len();
             let last_clear = feed.sys.journal.lock().changes.group(group).last_clear;
-            let may_clear = batch.records.iter().any(|(position, _)| position.index <= last_clear);
+            let may_clear = batch.records.iter().any(|(position, record)| {
+                position.index <= last_clear || matches!(record, FeedRecord::Flushed(_))
+            });
             merge.on_batch(group, batch, events);
             match events[known..].last().map(|event| &event.kind) {
                 Some(EventKind::Reset(ResetReason::Cleared)) if may_clear => {}
@@ -428,7 +430,7 @@ impl Watcher {
                 self.mirror.check_reached(history, &awaited)?;
             }
             EventKind::Progress => {}
-            EventKind::Notification { .. } | EventKind::Cleared => {
+            EventKind::Notification { .. } | EventKind::Cleared | EventKind::Flushed(_) => {
                 return Err(format!("received {:?}", event.kind));
             }
             EventKind::Reset(reason) => {
