@@ -4,6 +4,8 @@ import re
 
 from playwright.sync_api import expect
 
+from tests.harness import Redis
+
 from .nodes import repeating
 
 
@@ -18,12 +20,14 @@ def test_sizes_and_limits(cluster, console):
     pages = cluster.redis(cluster.database("create", "pages", "--max-size", "1MiB", "--evict")["number"])
     fill(shop, 11)
     fill(pages, 40)
+    pages("MGET", "item:39", "a", "b", "c")
 
     # Neither a full cache nor a lone queue needs anyone to act.
     with repeating(0.03, functools.partial(shop, "LLEN", "queue")):
         page = console.open("databases")
         expect(console.row("shop")).to_contain_text("52% of 1.0 MiB")
         expect(console.row("pages")).to_contain_text(re.compile(r"[1-9]\d keys evicted"))
+        expect(console.row("pages").locator("[data-label='Hits']")).to_have_text("25%")
         expect(console.row("shop").locator("[data-label='Requests/s']")).to_have_text(re.compile(r"^[1-9]\d$"))
         console.see(re.compile(r"shop\s*537.\d KiB"), "#sizes")
         expect(page.locator(".findings li:visible")).to_have_count(0)
@@ -46,6 +50,45 @@ def test_sizes_and_limits(cluster, console):
     console.see("pages>", "#prompt")
 
 
+def test_administration(cluster, console):
+    cluster.add("server")
+    page = console.open("databases")
+    console.click("New database")
+    console.submit({"Name": "shop", "Size limit": "10"}, error="with a unit")
+    console.click("New database")
+    console.submit({"Name": "blog/1"}, error="there is no database blog")
+    console.click("New database")
+    page.get_by_label("Name", exact=True).fill("shop")
+    console.click("Create")
+    token = re.search("default:(.*)@", page.get_by_label("URL", exact=True).input_value())[1]
+    console.check_page()
+    console.click("Close")
+    redis = Redis(cluster.port)
+    redis("AUTH", token)
+    console.click("New database")
+    console.submit({"Name": "shop/1"})
+    console.row("shop/1").wait_for()
+    redis("SELECT", 1)
+
+    # A limit that can cost data needs a confirmation.
+    for console.confirms, policy in [(False, b"noeviction"), (True, b"allkeys-lru")]:
+        console.click("Limit", console.row("shop/1"))
+        page.get_by_label("At the limit").select_option("evict any key (allkeys-lru)")
+        console.submit({"Size limit": "1MiB"}, error=None if console.confirms else "nothing was changed")
+        assert "any key may be deleted" in console.questions.pop()
+        assert redis("CONFIG", "GET", "maxmemory-policy")[1] == policy
+
+    console.click("Tokens", console.row("shop").first)
+    console.click("New token")
+    page.get_by_label("Name", exact=True).fill("reports")
+    console.click("Create")
+    console.click("Close", page.get_by_role("dialog", name="URL for shop"))
+    console.click("Revoke", console.row("default"))
+    console.row("default").wait_for(state="detached")
+    console.check_page()
+    assert [token["name"] for token in cluster.database("token", "shop")["tokens"]] == ["reports"]
+
+
 def test_issued_token(cluster, console):
     cluster.add("server")
     cluster.redis(cluster.database("create", "secret")["number"])("SET", "secret", "x")
@@ -59,6 +102,7 @@ def test_issued_token(cluster, console):
         console.go(view)
         console.see(text)
         assert "secret" not in page.content()
+        expect(page.locator(".administers:visible")).to_have_count(0)
         expect(page.locator(".notice:visible")).to_have_count(0)
     points = page.evaluate("fetch('/sizes').then(response => response.json())")["points"]
-    assert {int(number) for point in points for number in point["bytes"]} == {shop["number"]}
+    assert {int(number) for point in points for number in point["bytes"]} == {0}

@@ -129,7 +129,10 @@ def test_hostile_data(cluster, console):
     # Large JSON numbers are not rounded, and a string that was modified in place is like any other.
     cluster.request("PUT", "/kv/id", b'{"id":9007199254740993}', "application/json")
     console.key("id").click()
-    expect(console.editor).to_have_value('{"id":9007199254740993}')
+    expect(console.editor).to_have_value('{\n  "id": 9007199254740993\n}')
+    console.editor.fill('{\n  "id": 9007199254740995, "a b": []\n}')
+    console.click("Save")
+    console.wait_until(lambda: redis("GET", "id") == b'{"id":9007199254740995,"a b":[]}')
     redis("APPEND", "appended", "x" * 5000)
     redis("APPEND", "appended", "end")
     console.key("appended").click()
@@ -246,6 +249,26 @@ def test_paging(cluster, console):
     console.check_page()
 
 
+def test_search(cluster, console):
+    cluster.add("server")
+    fields = [part for number in range(3000) for part in [f"field{number}", f'{{"n":{number}}}']]
+    cluster.redis()("HSET", "hash", *fields)
+    page = console.open("keys")
+    console.key("hash").click()
+    page.get_by_label("Search the elements").fill("FIELD299")
+    console.see("11 found in 1–3,000 of 3,000")
+    expect(page.locator("#value tbody tr").first).to_contain_text('"n": 299')
+    console.check_page()
+
+
+def test_tree_with_many_flat_keys(cluster, console):
+    cluster.add("server")
+    cluster.redis()("MSET", "user:1", "x", *(part for number in range(1300) for part in [f"flat{number}", "x"]))
+    console.open("keys")
+    console.key("user:").wait_for()
+    console.see("Incomplete: showing 100 of 1,301 entries")
+
+
 def test_tree(cluster, console):
     cluster.add("server")
     redis = cluster.redis()
@@ -312,7 +335,7 @@ def test_database_token(cluster, console):
     page = console.open("keys?db=1", cluster.database("token", "2", "--name", "app")["token"])
     console.key("mine").click()
     expect(console.editor).to_have_value("x")
-    assert page.locator("#database option").evaluate_all("all => all.map(option => option.value)") == ["2"]
+    assert page.locator("#database option").evaluate_all("all => all.map(option => option.value)") == ["0"]
     # What the token may not see is not mistaken for an outage.
     console.see("All servers are up")
     for view, text in [

@@ -18,7 +18,7 @@ export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS,
   const url = location.origin + path;
   const settings = {...options, headers, cache: 'no-store', signal: AbortSignal.any(signals)};
   const response = await fetch(url, settings).catch(() => {
-    const mayWrite = ['POST', 'PUT', 'DELETE'].includes(options.method);
+    const mayWrite = ['POST', 'PUT', 'PATCH', 'DELETE'].includes(options.method);
     throw new Error(`the node did not reply${mayWrite ? '; the request may or may not have taken effect' : ''}`);
   });
   if (response.ok) return response;
@@ -29,10 +29,13 @@ export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS,
 
 export const requestJson = (path, options) => request(path, options).then(response => response.json());
 
+/** Sends `body` as JSON, and returns the JSON of the response. */
+export const sendJson = (method, path, body) =>
+  requestJson(path, {method, headers: {'Content-Type': 'application/json'}, body: JSON.stringify(body)});
+
 /** Runs a Redis command and returns its reply, which may be an error. */
 export async function sendCommand(db, args) {
-  const headers = {'Content-Type': 'application/json'}, body = JSON.stringify({args});
-  return (await requestJson(`/command?db=${db}`, {method: 'POST', headers, body})).reply;
+  return (await sendJson('POST', `/command?db=${db}`, {args})).reply;
 }
 
 /** Like `sendCommand`, but throws errors and returns integers as strings. */

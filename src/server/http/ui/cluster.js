@@ -4,7 +4,7 @@ import {NODE_TIMEOUT_MS, request, requestJson} from './api.js';
 import {byId, html, progressBar, setChildren, svg} from './dom.js';
 import {formatNumber, formatSeconds, formatSize, formatTime, plural} from './format.js';
 import {Panel, poll, showMissing} from './poll.js';
-import {databaseName, loadRoutes} from './session.js';
+import {loadRoutes, nameInCluster} from './session.js';
 import {Table} from './table.js';
 
 /** The slots of database 0. Each further slot is one of the other databases. */
@@ -124,9 +124,9 @@ function backupLine({is_restorable: isRestorable, age_ms: age, problem}) {
 /** Lists the databases that a group holds, as in `Databases: 0 (50%), shop`. */
 function describeContents(status, {group, slots, draining}) {
   const names = status.databases
-    .filter(({number, groups}) => number && groups.includes(group)).map(({number}) => databaseName(number));
+    .filter(({number, groups}) => number && groups.includes(group)).map(({number}) => nameInCluster(number));
   const share = slots < HASH_SLOT_COUNT ? ` (${formatNumber(100 * slots / HASH_SLOT_COUNT)}%)` : '';
-  if (slots) names.unshift(databaseName(0) + share);
+  if (slots) names.unshift(nameInCluster(0) + share);
   const others = names.splice(MAX_NAMED_DATABASES);
   if (others.length) names.push(`and ${others.length} more`);
   const contents = names.length ? `Databases: ${names.join(', ')}` : status.isPartial ? '' : 'No databases in use';

@@ -2,7 +2,7 @@
 
 import {keyPath, metadataOf, request} from './api.js';
 import {isEqual, label} from './bytes.js';
-import {button, html, muted, setChildren, showMessage} from './dom.js';
+import {button, html, muted, runAction, setChildren, showMessage} from './dom.js';
 import {applyEdit, runStep} from './edits.js';
 import {formatNumber} from './format.js';
 import {showDialog} from './forms.js';
@@ -10,14 +10,25 @@ import {Table} from './table.js';
 import {TYPES} from './types.js';
 
 const PAGE_LENGTH = 100;
+/** A search reads this many elements at a time, and shows its matches after at most this many requests. */
+const SEARCH_STEP = 1000;
+const MAX_SEARCH_STEPS = 50;
+const TYPING_DELAY_MS = 250;
+const FIRST_PAGE = {cursor: null, index: 0};
+
+const collator = new Intl.Collator('en', {numeric: true});
+
+/** Returns whether any text in an item contains `text`, which is in lower case. */
+const contains = (item, text) => typeof item === 'string' ? item.toLowerCase().includes(text)
+  : Object.entries(item ?? {}).some(([name, part]) => name !== 'base64' && contains(part, text));
 
 /** Returns an editor, as value.js defines it. */
 export function collectionEditor(target, typeName, onChange) {
   const type = TYPES[typeName];
   const describe = row => `${type.noun} ${label(type.name(row.item), 60)}`;
   /** Where each page starts, from the first to the one that is shown. */
-  let trail = [{cursor: null, index: 0}];
-  let nextStart = null, etag = null;
+  let trail = [FIRST_PAGE];
+  let nextStart = null, etag = null, typingTimer = null;
   /** Pages are loaded one at a time, so that a live update cannot undo the turn of a page. */
   let loading = Promise.resolve();
 
@@ -64,21 +75,44 @@ export function collectionEditor(target, typeName, onChange) {
   const previous = button('Previous', () => turnTo(trail.slice(0, -1)));
   const next = button('Next', () => turnTo([...trail, nextStart]));
 
+  const search = html('input', {type: 'search', placeholder: 'Search', 'aria-label': 'Search the elements', oninput() {
+    clearTimeout(typingTimer);
+    typingTimer = setTimeout(runAction, TYPING_DELAY_MS, () => turnTo([FIRST_PAGE]));
+  }});
+
+  /** Reads one page from `start`, or searches until it has enough rows. Also returns where it has stopped. */
+  async function readRows(start, text, signal) {
+    const rows = [];
+    for (let end = start, step = 1; ; step++) {
+      const query = `&limit=${text ? SEARCH_STEP : PAGE_LENGTH}${end.cursor ? `&cursor=${encodeURIComponent(end.cursor)}` : ''}`;
+      const response = await request(keyPath(target) + query, {signal}), metadata = metadataOf(response);
+      if (metadata.type !== typeName) throw new Error('the type of the key has changed');
+      const page = await response.json();
+      const read = page.items.map((item, offset) => ({item, index: end.index + offset}));
+      rows.push(...read.filter(({item}) => !text || contains(item, text)));
+      end = {cursor: page.cursor, index: end.index + read.length};
+      if (!text || !end.cursor || rows.length >= PAGE_LENGTH || step === MAX_SEARCH_STEPS) {
+        return {rows, end, length: page.length, etag: metadata.etag};
+      }
+    }
+  }
+
   async function loadPage(newTrail, signal) {
-    const {cursor, index} = newTrail.at(-1);
-    const query = `&limit=${PAGE_LENGTH}${cursor ? `&cursor=${encodeURIComponent(cursor)}` : ''}`;
-    const response = await request(keyPath(target) + query, {signal}), metadata = metadataOf(response);
-    if (metadata.type !== typeName) throw new Error('the type of the key has changed');
-    const page = await response.json(), end = index + page.items.length;
+    const start = newTrail.at(-1), text = search.value.toLowerCase();
+    const {rows, end, length, etag: readEtag} = await readRows(start, text, signal);
+    if (typeName === 'hash' || typeName === 'set') {
+      rows.sort((a, b) => collator.compare(label(type.name(a.item)), label(type.name(b.item))));
+    }
     trail = newTrail;
-    etag = metadata.etag;
-    nextStart = {cursor: page.cursor, index: end};
-    table.show(page.items.map((item, offset) => ({item, index: index + offset})));
+    etag = readEtag;
+    nextStart = end;
+    table.show(rows);
     previous.disabled = trail.length === 1;
-    next.disabled = !page.cursor;
-    pager.hidden = previous.disabled && next.disabled;
-    const [first, last, total] = [index + 1, end, page.length].map(formatNumber);
-    setChildren(range, end > index ? `${first}–${last} of ${total}` : '');
+    next.disabled = !end.cursor;
+    pager.hidden = previous.disabled && next.disabled && !text;
+    const [first, last, total] = [start.index + 1, end.index, length].map(formatNumber);
+    const covered = end.index > start.index ? `${first}–${last} of ${total}` : '';
+    setChildren(range, text ? `${formatNumber(rows.length)} found in ${covered}` : covered);
   }
 
   const enqueue = task => loading = loading.then(task, task);
@@ -90,7 +124,7 @@ export function collectionEditor(target, typeName, onChange) {
 
   const pager = html('div', {className: 'buttons'}, previous, next, range);
   return {
-    element: html('div', {className: 'stack'}, table.element, pager),
+    element: html('div', {className: 'stack'}, search, table.element, pager),
     buttons: [button(`Add ${type.noun}`, add, 'primary writes')],
     etag: () => etag,
     isDirty: () => false,

@@ -1,8 +1,9 @@
 // The databases: their sizes and limits, now and in the last hour.
 
+import {nameOf, showCreateDialog, showLimitDialog, showTokens} from './admin.js';
 import {requestJson} from './api.js';
 import {COLORS, Chart, SIZE_AXIS, resample} from './charts.js';
-import {byId, html, muted, progressBar, setChildren, setOptions} from './dom.js';
+import {button, byId, html, muted, progressBar, setChildren, setOptions} from './dom.js';
 import {formatNumber, formatSize, plural} from './format.js';
 import {Panel, poll} from './poll.js';
 import {Table} from './table.js';
@@ -16,14 +17,20 @@ const MAX_STEPS = 360;
 /** The same share of the limit as in `catstore status` and the alert. */
 const NEARLY_FULL_PERCENT = 90;
 
-const loadDatabases = async signal => (await requestJson('/databases', {signal})).databases;
-const nameOf = ({number, settings}) => settings.name ?? String(number);
+const byName = (a, b) => nameOf(a).localeCompare(nameOf(b), 'en', {numeric: true});
+const loadDatabases = async signal => (await requestJson('/databases', {signal})).databases.sort(byName);
+const evicts = ({settings}) => settings.policy.evict !== 'noeviction';
+const hitPercent = ({lookups: {hits, misses}}) => hits + misses ? Math.floor(100 * hits / (hits + misses)) : null;
 const percentOfLimit = ({bytes, settings: {policy}}) => policy.max_size ? Math.floor(100 * bytes / policy.max_size) : 0;
+
+/** The same rule as in `catstore status`. */
+const refusesWrites = database => database.rejects_writes && percentOfLimit(database) >= NEARLY_FULL_PERCENT
+  || !evicts(database) && database.bytes > (database.settings.policy.max_size ?? Infinity);
 
 /** Returns the CSS class of a database that needs more room. A cache is meant to be full. */
 function severity(database) {
-  if (database.rejects_writes) return 'error';
-  return !database.settings.policy.evict && percentOfLimit(database) >= NEARLY_FULL_PERCENT ? 'warning' : '';
+  if (refusesWrites(database)) return 'error';
+  return !evicts(database) && percentOfLimit(database) >= NEARLY_FULL_PERCENT ? 'warning' : '';
 }
 
 const keysLink = (number, text) => html('a', {href: `#keys?db=${number}`}, text);
@@ -31,7 +38,7 @@ const keysLink = (number, text) => html('a', {href: `#keys?db=${number}`}, text)
 function showWarnings(list, databases) {
   setChildren(list, ...databases.filter(severity).map(database => {
     const name = nameOf(database), className = severity(database);
-    const state = database.rejects_writes
+    const state = refusesWrites(database)
       ? 'is rejecting writes at its limit' : `is at ${percentOfLimit(database)}% of its limit`;
     return html('li', {className}, `Database ${name} ${state}. `, keysLink(database.number, 'Delete keys'), ', or run ',
       html('code', {}, `catstore database set ${name} --max-size SIZE`));
@@ -43,7 +50,6 @@ function showWarnings(list, databases) {
 
 function nameCell({number, groups, settings}) {
   const details = [
-    settings.name && `number ${number}`,
     groups.length && `${groups.length > 1 ? 'spread over groups' : 'group'} ${groups.join(', ')}`,
     settings.pinned_to !== null && 'pinned',
     settings.policy.dropping && 'being dropped',
@@ -55,25 +61,34 @@ function limitCell(database) {
   const {max_size: limit, evict} = database.settings.policy, percent = percentOfLimit(database);
   if (!limit) return muted('none');
   if (database.bytes === null) return formatSize(limit);
-  const evictions = evict ? `, cache, ${plural(database.evicted_keys, 'key')} evicted` : '';
+  const kind = evict === 'volatile-lru' ? 'evicts keys with a TTL' : 'cache';
+  const evictions = evicts(database) ? `, ${kind}, ${plural(database.evicted_keys, 'key')} evicted` : '';
   return [progressBar(percent, severity(database) || 'ok'), muted(`${percent}% of ${formatSize(limit)}${evictions}`)];
 }
 
 const numberColumn = (title, field, format) =>
   ({title, kind: 'number', rank: row => row[field], cell: row => row[field] === null ? '–' : format(row[field])});
 
+/** A sub-database has the tokens of its parent. */
+const actions = database => [
+  button('Limit', () => showLimitDialog(database.number, refresh)),
+  database.settings.policy.parent ? null : button('Tokens', () => showTokens(nameOf(database))),
+];
+
 const panel = new Panel('databases');
 const table = new Table({
   name: 'Sizes and limits',
-  id: database => database.number,
+  id: database => [database.number, nameOf(database)],
   empty: 'There are no databases.',
   columns: [
     {title: 'Database', kind: 'text', cell: nameCell},
     numberColumn('Size', 'bytes', formatSize),
     numberColumn('Keys', 'keys', formatNumber),
     numberColumn('Requests/s', 'requests_per_second', formatNumber),
+    {title: 'Hits', kind: 'number', rank: hitPercent, cell: row => hitPercent(row) === null ? '–' : `${hitPercent(row)}%`},
     numberColumn('Time', 'time_percent', percent => `${percent}%`),
     {title: 'Limit', kind: 'bar', cell: limitCell},
+    {title: 'Actions', kind: 'actions administers', cell: actions},
   ],
 });
 const chart = new Chart(byId('sizes'), {title: 'Size', field: 'bytes', height: 220, ...SIZE_AXIS});
@@ -93,15 +108,22 @@ function draw() {
   })));
 }
 
+function show(current) {
+  databases = current;
+  showWarnings(byId('limits'), databases);
+  table.show(databases);
+}
+
+/** The next poll reports any error. */
+const refresh = () => loadDatabases().then(show, () => {});
+
 export function startDatabases(signal) {
   panel.poll(signal, POLL_INTERVAL_MS, async () => {
     const since = points.at(-1)?.time ?? 0;
     const [current, history] = await Promise.all([loadDatabases(signal), requestJson(`/sizes?since=${since}`, {signal})]);
-    databases = current;
     points = [...points, ...history.points];
     points = points.filter(({time}) => time >= points.at(-1).time - MAX_STEPS * STEP_MS);
-    showWarnings(byId('limits'), databases);
-    table.show(databases);
+    show(current);
     setOptions(byId('size-lines'), [['', 'Largest databases'], ...databases.map(row => [row.number, nameOf(row)])]);
     draw();
   });
@@ -115,3 +137,4 @@ export function startLimitWarnings(signal) {
 
 byId('database-table').append(table.element);
 byId('size-lines').addEventListener('change', draw);
+byId('new-database').addEventListener('click', () => showCreateDialog(refresh));

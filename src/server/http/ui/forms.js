@@ -15,8 +15,8 @@ export function textField(title, value = '', properties = {}) {
   return {element: labeled(title, input), read: () => input.value};
 }
 
-export function choiceField(title, choices) {
-  const select = html('select', {}, ...choices.map(choice => html('option', {}, choice)));
+export function choiceField(title, choices, initial = choices[0]) {
+  const select = html('select', {}, ...choices.map(choice => html('option', {selected: choice === initial}, choice)));
   return {element: labeled(title, select), read: () => select.value};
 }
 

@@ -13,11 +13,11 @@ import {startFindings, startTop} from './top.js';
 
 const VIEWS = {
   overview: {start: signal => [startLimitWarnings, startFindings, startEvents, startCharts].forEach(start => start(signal))},
-  databases: {start: startDatabases},
+  databases: {start: startDatabases, usesSession: true},
   keys: {start: startKeys, needsSession: true, hasDatabase: true},
   terminal: {start: startTerminal, needsSession: true, hasDatabase: true},
-  top: {start: startTop},
-  slowlog: {start: startSlowLog},
+  top: {start: startTop, usesSession: true},
+  slowlog: {start: startSlowLog, usesSession: true},
   clients: {start: startClients, needsSession: true},
 };
 
@@ -41,6 +41,7 @@ async function showView() {
   }
   byId('session').hidden = !view.hasDatabase;
   byId('session-error').hidden = !view.needsSession;
+  if (view.usesSession) startSession(signal);
   if (view.needsSession) {
     await startSession(signal);
     if (signal.aborted) return;

@@ -9,12 +9,17 @@ const POLL_INTERVAL_MS = 5000;
 /** The selector offers this many databases even if they are unused, as a Redis server does. */
 const ALWAYS_OFFERED = 16;
 
-export const session = {db: null, canWrite: false};
-/** The number (`db`) and the `keys` of each database that the token may use. */
+export const session = {db: null, canWrite: false, isAdmin: false};
+/** The number (`db`), the `name` and the `keys` of each database that the token may use. */
 let databases = [];
+
+const nameOf = db => databases.find(database => database.db === db)?.name;
+/** The settings of the databases, by their numbers in the cluster. The token of a database sees other numbers. */
 let settings = {};
 
-export const databaseName = db => settings[db]?.name ?? String(db);
+export const nameInCluster = number => settings[number]?.name ?? String(number);
+/** A monitor's token has no session. */
+export const databaseName = db => databases.length ? nameOf(db) ?? String(db) : nameInCluster(db);
 
 /** Returns the routing table, and remembers the names in it. */
 export async function loadRoutes(options) {
@@ -33,18 +38,20 @@ export function selectDatabase(text) {
 }
 
 function showDatabases() {
-  const isNamed = db => Boolean(settings[db]?.name);
+  const isNamed = db => Boolean(nameOf(db));
   setOptions(byId('database'), databases
     .filter(({db, keys}, index) => index < ALWAYS_OFFERED || keys || isNamed(db) || db === session.db)
-    .sort((a, b) => isNamed(b.db) - isNamed(a.db))
+    .sort((a, b) => isNamed(b.db) - isNamed(a.db) || (a.name ?? '').localeCompare(b.name ?? '', 'en', {numeric: true}))
     .map(({db, keys}) => [db, databaseName(db) + (keys ? ` (${plural(keys, 'key')})` : '')]));
   byId('database').value = session.db;
 }
 
 async function load(signal) {
-  const [reply] = await Promise.all([requestJson('/session', {signal}), loadRoutes({signal})]);
+  const reply = await requestJson('/session', {signal});
   databases = reply.databases;
   session.canWrite = ['write', 'admin'].includes(reply.role);
+  session.isAdmin = reply.role === 'admin';
+  document.body.classList.toggle('admin', session.isAdmin);
   document.body.classList.toggle('read-only', !session.canWrite);
   byId('read-only').hidden = session.canWrite;
   setChildren(byId('session-error'));
@@ -58,7 +65,7 @@ export function startSession(signal) {
     poll(signal, POLL_INTERVAL_MS, () => load(signal).then(resolve, error => {
       if (signal.aborted) return;
       // Drop the numbers of keys, which are no longer current.
-      databases = databases.map(({db}) => ({db}));
+      databases = databases.map(({db, name}) => ({db, name}));
       showDatabases();
       if (!databases.length) setChildren(byId('session-error'), `Cannot list the databases: ${error.message}.`);
     }));

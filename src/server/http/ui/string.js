@@ -5,22 +5,13 @@ import {fromArray, hexDump, isEqual, isText, label, toArray} from './bytes.js';
 import {button, html, muted, showMessage} from './dom.js';
 import {formatSize} from './format.js';
 import {bytesField} from './forms.js';
+import {compactJson, formatJson, isJson} from './json.js';
 import {session} from './session.js';
 
 /** Longer values are truncated in the preview, but can still be downloaded. */
 const MAX_PREVIEW_BYTES = 1 << 20;
 const MAX_EDITABLE_BINARY_BYTES = 64 << 10;
 const MAX_IMAGE_BYTES = 32 << 20;
-
-/** Pretty-prints single-line JSON and returns any other text unchanged. */
-function formatJson(text, type) {
-  if (!/json/.test(type) || text.includes('\n')) return text;
-  try {
-    // JSON.parse rounds large numbers, so reformat only if the text survives a round trip.
-    const parsed = JSON.parse(text);
-    return JSON.stringify(parsed) === text ? JSON.stringify(parsed, null, 2) : text;
-  } catch { return text; }
-}
 
 async function download(target) {
   const response = await request(keyPath(target), {timeout: TRANSFER_TIMEOUT_MS});
@@ -51,8 +42,9 @@ async function readValue(target, {size, contentType, encoding, etag: knownEtag},
     return array.length <= MAX_EDITABLE_BINARY_BYTES ? {etag, preview: [block(hexDump(array))], editable: bytes}
       : {etag, preview: [muted('Showing the start of the value.'), block(hexDump(array))]};
   }
-  return isTruncated ? {etag, preview: [muted(`Showing the first ${formatSize(MAX_PREVIEW_BYTES)}.`), block(bytes)]}
-    : {etag, preview: [], editable: formatJson(bytes, contentType)};
+  if (isTruncated) return {etag, preview: [muted(`Showing the first ${formatSize(MAX_PREVIEW_BYTES)}.`), block(bytes)]};
+  const isFormatted = isJson(bytes) && !bytes.includes('\n');
+  return {etag, preview: [], editable: isFormatted ? formatJson(bytes) : bytes, isFormatted};
 }
 
 /** Returns an editor, as value.js defines it. */
@@ -60,7 +52,7 @@ export function stringEditor(target, onChange) {
   const field = bytesField('Value', '', {rows: 14, readOnly: !session.canWrite});
   const preview = html('div', {className: 'stack'});
   const saveButton = button('Save', save, 'primary writes');
-  let etag = null, original = '';
+  let etag = null, original = '', isFormatted = false;
   const isDirty = () => !isEqual(field.read(), original);
 
   async function load(metadata, signal) {
@@ -68,6 +60,7 @@ export function stringEditor(target, onChange) {
     // The user may have started to type meanwhile.
     if (isDirty()) return;
     etag = value.etag;
+    isFormatted = value.isFormatted;
     original = value.editable ?? '';
     field.write(original);
     field.element.hidden = saveButton.hidden = value.editable === undefined;
@@ -81,7 +74,9 @@ export function stringEditor(target, onChange) {
     const {ttlMs = null, contentType} = await stat(target) ?? {};
     if (contentType) headers['Content-Type'] = contentType;
     const path = keyPath(target) + (ttlMs === null ? '' : `&ttl=${Math.max(ttlMs, 1)}ms`);
-    const response = await request(path, {method: 'PUT', headers, body: toArray(value)}).catch(error => {
+    // The application has stored its JSON on one line.
+    const body = toArray(isFormatted && isJson(value) ? compactJson(value) : value);
+    const response = await request(path, {method: 'PUT', headers, body}).catch(error => {
       if (error.code !== 'condition_failed') throw error;
       throw new Error('this key was modified by another client; select it again to load the current value');
     });

@@ -1,11 +1,13 @@
-// The tree of prefixes in the key browser. A folder reads only as many pages of `/usage` as it needs to fill its rows.
+// The tree of prefixes in the key browser. A folder reads a limited number of pages of `/usage`, and says if there are more.
 
 import {requestJson} from './api.js';
 import {fromArray, isEqual, label, percentEncode, toArray} from './bytes.js';
 import {badge, button, html, muted, setChildren, syncChildren} from './dom.js';
-import {formatClock, formatSize, plural} from './format.js';
+import {formatClock, formatNumber, formatSize, plural} from './format.js';
 
 const ROWS_AT_A_TIME = 100;
+/** A folder reads this many entries beyond its rows, so that keys do not hide the subfolders after them. */
+const ENTRIES_AHEAD = 5000;
 /** The number of largest keys in a page. A folder with no more keys than this shows them without subfolders. */
 const LARGEST_KEYS = 10;
 /** A folder with more keys, or more than one page, is too expensive to count again after every change. */
@@ -61,7 +63,7 @@ export class Folder {
   }
 
   get #needsPage() {
-    return this.#total.after !== undefined && this.#total.entries.length <= this.#rowLimit;
+    return this.#total.after !== undefined && this.#total.entries.length <= this.#rowLimit + ENTRIES_AHEAD;
   }
 
   /** Updates this folder and the open ones in it. Pages after the first are read in the background. */
@@ -117,7 +119,8 @@ export class Folder {
   #render() {
     if (!this.#total) return;
     const {keys, entries, largest} = this.#total;
-    const rows = this.summary && keys <= LARGEST_KEYS ? [...largest] : entries.slice(0, this.#rowLimit);
+    const foldersFirst = entries.toSorted((a, b) => Boolean(a.type) - Boolean(b.type));
+    const rows = this.summary && keys <= LARGEST_KEYS ? [...largest] : foldersFirst.slice(0, this.#rowLimit);
     // A partial list stays in byte order, so that further rows follow at its end.
     if (this.summary && entries.length <= this.#rowLimit) rows.sort((a, b) => collator.compare(label(a.name), label(b.name)));
     rows.sort((a, b) => Boolean(a.type) - Boolean(b.type));
@@ -159,8 +162,11 @@ export class Folder {
       change();
       this.#tree.refresh();
     });
+    const shown = `Incomplete: showing ${this.#rowLimit} of ${this.summary ? '' : 'at least '}${formatNumber(entries.length)} entries. `;
     return [
       keys ? null : 'No matching keys. ',
+      entries.length > this.#rowLimit ? shown : null,
+      this.summary ? null : `Use the filter for names after ${label(entries.at(-1).name, 40)}. `,
       entries.length > this.#rowLimit ? action('Load more', () => { this.#rowLimit += ROWS_AT_A_TIME; }) : null,
       ...this.#isLarge ? [`As of ${formatClock(time)}`, action('Refresh', () => { this.#isOutdated = true; })] : [],
     ];

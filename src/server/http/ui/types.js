@@ -10,12 +10,19 @@ import {button, html} from './dom.js';
 import {runStep} from './edits.js';
 import {formatTime} from './format.js';
 import {bytesField, choiceField, elementsOf, textField, valuesOf} from './forms.js';
+import {formatJson, isJson} from './json.js';
 
 /** Longer elements are truncated in the table. */
 const MAX_ELEMENT_CHARS = 1000;
 const MAX_ENTRY_FIELDS = 50;
 
-const code = bytes => html('code', {}, label(bytes, MAX_ELEMENT_CHARS));
+function code(bytes) {
+  // Invisible characters are shown as escapes.
+  const isPlain = isJson(bytes) && bytes.length <= MAX_ELEMENT_CHARS && !/\p{C}/u.test(bytes);
+  if (!isPlain) return html('code', {}, label(bytes, MAX_ELEMENT_CHARS));
+  return html('code', {}, formatJson(bytes));
+}
+
 const bytesColumn = (title, select) => ({title, kind: 'text', cell: ({item}) => code(select(item))});
 const fieldAndValue = rows => [bytesField('Field', '', {rows: 1}), bytesField('Value', '', {rows})];
 
