@@ -5,6 +5,7 @@
     deployment.py     the servers and the load balancers, set up as in docs/production.md
     operations.py     the operator
     balancer.py       checks that the load balancer prefers the leader
+    full_queue.py     checks that a queue survives its size limit
     on_redis.py       shows that a library also loses a job on Redis when a connection breaks
 
 Usage (as root): python3 -m tests.applications
@@ -23,7 +24,7 @@ import time
 
 from tests.harness.network import Site, isolate
 
-from . import balancer, on_redis
+from . import balancer, full_queue, on_redis
 from .applications import APPLICATIONS, Application, finish_jobs
 from .deployment import Deployment
 from .operations import Operator
@@ -37,10 +38,12 @@ def start_applications(deployment):
     """Puts two applications on each machine. Its load balancer prefers the leader of the first."""
     applications = []
     for number, spec in enumerate(APPLICATIONS):
-        urls = {variable: deployment.create_database(db, *spec.options) for variable, db in spec.databases.items()}
+        url = deployment.create_database(spec.database, *spec.options)
+        for suffix in spec.numbers:
+            deployment.run("database", "create", f"{spec.database}/{suffix}")
         if number % 2 == 0:
-            machine = deployment.add_client_machine(prefers=spec.databases["REDIS_URL"])
-        applications.append(Application(spec, machine, {**urls, **deployment.trust}))
+            machine = deployment.add_client_machine(prefers=spec.database)
+        applications.append(Application(spec, machine, {"REDIS_URL": url, **deployment.trust}))
     for application in applications:
         application.wait_until_working()
     return applications
@@ -87,6 +90,7 @@ def main():
         deployment = Deployment(site)
         balancer.check(deployment)
         applications = start_applications(deployment)
+        full_queue.check(deployment)
 
         operator = Operator(deployment, applications, random.Random(seed))
         if steps := os.environ.get("STEPS"):

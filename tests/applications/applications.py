@@ -33,8 +33,8 @@ RECOVERY_SECONDS = 110
 @dataclass
 class Spec:
     name: str
-    # The database whose URL goes into each environment variable.
-    databases: dict
+    # The database whose URL goes into $REDIS_URL.
+    database: str
     commands: list
     # The kinds of events that must keep coming.
     progress: tuple
@@ -42,6 +42,8 @@ class Spec:
     own_delay: float = 0
     # The options of `catstore database create`.
     options: tuple = ()
+    # The further numbers that it uses.
+    numbers: tuple = ()
 
     @property
     def has_jobs(self):
@@ -50,27 +52,35 @@ class Spec:
 
 JOBS = "accepted", "ran"
 APPLICATIONS = [
-    Spec("BullMQ", {"REDIS_URL": "bullmq"}, [["node", "bullmq.cjs", "work"], ["node", "bullmq.cjs"]], JOBS, 1),
-    Spec("Django", {"REDIS_URL": "django"}, [[PYTHON, "django_site.py"]], ("served",)),
-    Spec("Sidekiq", {"REDIS_URL": "sidekiq"}, [["sidekiq", "-r", "./jobs.rb"], ["ruby", "jobs.rb"]], JOBS, 1),
-    Spec("rate limiter", {"REDIS_URL": "limiter"}, [["node", "rate_limiter.cjs"]], ("served",), 2),
+    Spec("BullMQ", "bullmq", [["node", "bullmq.cjs", "work"], ["node", "bullmq.cjs"]], JOBS, 1),
+    Spec("Django", "django", [[PYTHON, "django_site.py"]], ("served",)),
+    Spec("Sidekiq", "sidekiq", [["sidekiq", "-r", "./jobs.rb"], ["ruby", "jobs.rb"]], JOBS, 1),
+    Spec("rate limiter", "limiter", [["node", "rate_limiter.cjs"]], ("served",), 2),
     Spec(
         "Celery",
-        {"REDIS_URL": "celery"},
+        "celery",
         [[PYTHON, "-m", "celery", "-A", "tasks", "worker"], [PYTHON, "tasks.py"]],
         JOBS,
         own_delay=4,
     ),
     Spec(
         "Laravel",
-        {"REDIS_URL": "laravel", "REDIS_CACHE_URL": "laravel-cache"},
+        "laravel",
         [["php", "laravel/artisan", "queue:work"], ["php", "laravel/artisan", "visit"]],
         (*JOBS, "served"),
         own_delay=3,
+        numbers=(1,),
+    ),
+    Spec(
+        "Symfony",
+        "symfony",
+        [["php", "tagged_cache.php"]],
+        ("served",),
+        options=("--max-size", "1MiB", "--evict=volatile-lru"),
     ),
     Spec(
         "noisy neighbor",
-        {"REDIS_URL": "neighbor"},
+        "neighbor",
         [[PYTHON, "neighbor.py"]],
         ("served",),
         own_delay=10,

@@ -48,7 +48,7 @@ def check(site, specs):
         machine.start("redis-server", "--protected-mode", "no", "--save", "")
         wait_until("Redis runs", lambda: call(REDIS_PORT, "PING", host=machine.name))
         proxy = Proxy(machine.name)
-        applications.append(Application(spec, machine, dict.fromkeys(spec.databases, proxy.url)))
+        applications.append(Application(spec, machine, {"REDIS_URL": proxy.url}))
         applications[-1].wait_until_working()
         proxy.is_armed = True
         wait_until("the connection breaks", lambda: not proxy.is_armed)
