@@ -13,17 +13,18 @@ fn other_databases_are_out_of_reach() {
     owner.pipeline(&FILL_OTHERS);
     for node in cluster.nodes() {
         let mut redis = DATABASE_WRITER.connect(node);
-        // The connection starts in its own database, and a failed `SELECT` leaves it there.
         let mut attempt = |commands: &[&str]| {
             for (command, reply) in commands.iter().zip(redis.pipeline(commands)) {
-                let allowed = ["SELECT 1", "SET own 1", "FLUSHALL", "FLUSHDB ASYNC"].contains(command);
+                let allowed = ["SELECT 0", "SET own 1", "FLUSHALL", "FLUSHDB ASYNC"].contains(command);
                 assert!(reply.text().contains(if allowed { "OK" } else { "NOPERM" }), "{command}: {reply:?}");
             }
         };
-        attempt(&["SELECT 0", "SELECT 2", "SELECT 1", "SET own 1", "MOVE own 2", "COPY own own DB 0"]);
+        // After a failed `SELECT`, nothing reaches the previous database.
+        attempt(&["SELECT 1", "GET own", "FLUSHDB", "SELECT 2", "SELECT 0"]);
+        attempt(&["SET own 1", "MOVE own 2", "COPY own own DB 1"]);
         attempt(&["EVAL redis.call('select',2);return(redis.call('get','hidden')) 0"]);
         attempt(&[
-            "EVAL redis.call('select',0);return(redis.call('keys','*')) 0",
+            "EVAL redis.call('select',1);return(redis.call('keys','*')) 0",
             "FLUSHALL",
             "FLUSHDB ASYNC",
         ]);
@@ -31,34 +32,32 @@ fn other_databases_are_out_of_reach() {
         let request = |method, path: &str, body: Option<&str>| {
             DATABASE_WRITER.request(&mut Session::new(node.port), method, path, &[], body.map(str::as_bytes))
         };
-        for path in ["/kv/hidden?db=2", "/kv/hidden?db=0", "/kv/%FF%DB%02hidden?db=0", "/kv?prefix=h&db=0"] {
+        for path in ["/kv/hidden?db=2", "/kv/hidden?db=1", "/kv?prefix=h&db=2"] {
             request("GET", path, None).assert_status(403);
             request("DELETE", path, None).assert_status(403);
         }
-        for path in [
-            "/watch?db=0",
-            "/watch?db=2",
-            "/watch?db=0&prefix=%FF%DB",
-            "/clear/0",
-            "/metrics",
-            "/master",
-            "/worker",
-        ] {
+        for path in ["/watch?db=2", "/clear/0", "/metrics", "/master", "/worker"] {
             request("GET", path, None).assert_status(403);
+        }
+        // The Rust client uses the numbers of the cluster, and stored keys.
+        for path in
+            ["/kv/hidden", "/kv/hidden?db=2", "/kv/%FF%DB%02hidden", "/kv?prefix=h", "/watch?prefix=%FF%DB"]
+        {
+            let headers = [("Catstore-Numbers", "cluster")];
+            DATABASE_WRITER
+                .request(&mut Session::new(node.port), "GET", path, &headers, None)
+                .assert_status(403);
         }
         request("POST", "/batch?db=2", Some(r#"{"ops":[{"op":"delete","key":"hidden"}]}"#))
             .assert_status(403);
-        assert!(request("POST", "/command?db=2", Some(r#"{"args":["FLUSHDB"]}"#)).text().contains("NOPERM"));
+        request("POST", "/command?db=2", Some(r#"{"args":["FLUSHDB"]}"#)).assert_status(403);
 
-        request("PUT", "/kv/own?db=1", Some("mine")).assert_status(201);
-        assert_eq!(request("GET", "/kv?db=1", None).json()["keys"][0]["key"], "own");
-        assert_eq!(
-            request("POST", "/command?db=1", Some(r#"{"args":["GET","own"]}"#)).json()["reply"],
-            "mine"
-        );
+        request("PUT", "/kv/own?db=0", Some("mine")).assert_status(201);
+        assert_eq!(request("GET", "/kv", None).json()["keys"][0]["key"], "own");
+        assert_eq!(request("POST", "/command", Some(r#"{"args":["GET","own"]}"#)).json()["reply"], "mine");
         assert_eq!(
             request("GET", "/session", None).json()["databases"],
-            serde_json::json!([{"db": 1, "keys": 1}])
+            serde_json::json!([{"db": 0, "name": null, "keys": 1}])
         );
     }
     let left = owner.pipeline(&["KEYS *", "SELECT 0", "KEYS *"]);
@@ -69,10 +68,10 @@ fn other_databases_are_out_of_reach() {
 fn a_forbidden_select_aborts_its_transaction() {
     let cluster = TenantCluster::start(1);
     let mut redis = DATABASE_WRITER.connect(cluster.gateway());
-    redis.pipeline(&["SELECT 1", "SET own 1", "MULTI", "SELECT 2", "FLUSHDB", "EXEC"]);
+    redis.pipeline(&["SET own 1", "MULTI", "SELECT 2", "FLUSHDB", "EXEC"]);
     assert_eq!(redis.query("GET own").unwrap().text(), "1");
     assert_eq!(
-        DATABASE_WRITER.connect(cluster.gateway()).transaction(&["SELECT 1", "GET own"]).text(),
+        DATABASE_WRITER.connect(cluster.gateway()).transaction(&["SELECT 0", "GET own"]).text(),
         "OK 1"
     );
 }
@@ -92,6 +91,7 @@ fn tools_show_only_what_the_token_may_read_and_no_password() {
     let node = &cluster.servers[0];
     let settings = ["CONFIG SET slowlog-log-slower-than 0", "CONFIG SET notify-keyspace-events KEA"];
     assert_eq!(ADMIN.connect(node).pipeline(&settings), [Value::ok(), Value::ok()]);
+    DATABASE_WRITER.connect(node).query(settings[1]).unwrap();
     for (viewer, sees_all) in [(DATABASE_WRITER, false), (ADMIN, true)] {
         let mut streams = ["MONITOR", "PSUBSCRIBE *"].map(|command| {
             let mut redis = viewer.connect(node);

@@ -16,13 +16,12 @@ fn run(cluster: &Cluster, line: &str, code: i32) -> CmdOutput {
     cluster.run(&words(line)).assert_exit(code)
 }
 
-/// Connects with the token and the number that `create` or `token` has printed. Returns `None` if the token is rejected.
+/// Connects with the token that `create` or `token` has printed. Returns `None` if the token is rejected.
 fn login(node: &Node, issued: &serde_json::Value) -> Option<Redis> {
     let mut redis = Redis::connect(node.port).unwrap();
     if redis.call(&["AUTH", "default", issued["token"].as_str().unwrap()]) != Value::ok() {
         return None;
     }
-    assert_eq!(redis.call(&["SELECT", &issued["number"].to_string()]), Value::ok());
     Some(redis)
 }
 
@@ -49,7 +48,7 @@ fn database_is_created_changed_and_dropped() {
     let shop = created.json();
     assert_eq!(
         shop["url"],
-        format!("redis://default:{}@{}/17", shop["token"].as_str().unwrap(), cluster.server.address())
+        format!("redis://default:{}@{}", shop["token"].as_str().unwrap(), cluster.server.address())
     );
     assert_eq!(login(&cluster.server, &shop).unwrap().call(&["SET", "cart", "full"]), Value::ok());
     assert_eq!(run(&cluster, "get cart --db shop", 0).text(), "full");
@@ -65,6 +64,14 @@ fn database_is_created_changed_and_dropped() {
         ("create blog --max-size much", 2, "expected a size"),
         ("create blog --group 9", 4, "group 9 does not exist"),
         ("create blog --group b", 1, "no group b"),
+        ("create blog/1", 4, "catstore database create blog"),
+        ("create shop/0", 2, "from 1 to 15"),
+        ("create shop/16", 2, "from 1 to 15"),
+        ("create shop/01", 2, "from 1 to 15"),
+        ("create shop/1/2", 2, "from 1 to 15"),
+        ("create shop/1 --group 0", 2, "has the group"),
+        ("create blog --max-size 1MiB --evict=lfu", 2, "allkeys-lru or volatile-lru"),
+        ("set shop --name shop/1", 2, "starts with a letter"),
         ("set shoe --unpin", 1, "no database shoe"),
         ("set 16 --name shop", 4, "exists already"),
         ("set 16 --evict", 2, "needs a size limit"),
@@ -92,7 +99,7 @@ fn database_is_created_changed_and_dropped() {
     assert_eq!(login(&cluster.server, &reader).unwrap().call(&["GET", "cart"]).text(), "full");
     assert!(run(&cluster, "database token store --json", 0).json()["tokens"][0]["last_used_ms"].is_u64());
     let policy = run(&cluster, "database list --json", 0).json()["databases"][2]["settings"]["policy"].take();
-    assert_eq!(json!([policy["max_size"], policy["evict"]]), json!([2 << 20, true]));
+    assert_eq!(json!([policy["max_size"], policy["evict"]]), json!([2 << 20, "allkeys-lru"]));
 
     run(&cluster, "database drop store --yes", 0);
     assert!(login(&cluster.server, &reader).is_none());

@@ -127,5 +127,5 @@ fn database_token_counts_only_its_own_keys() {
     let page = DATABASE_WRITER.get(gateway, "/usage?keys=true").json();
     assert!(page["keys"] == 1 && page["entries"][0]["name"] == "t/", "{page}");
     assert_eq!(DATABASE_WRITER.get(gateway, "/usage?pattern=u*").json()["keys"], 0);
-    DATABASE_WRITER.get(gateway, "/usage?db=0").assert_problem(403, "forbidden");
+    DATABASE_WRITER.get(gateway, "/usage?db=2").assert_problem(403, "forbidden");
 }

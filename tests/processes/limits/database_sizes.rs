@@ -33,6 +33,7 @@ fn queue_works_next_to_a_full_database_and_a_busy_cache() {
 
     let value = "v".repeat(MIB as usize / 2);
     assert_eq!(shop.call(&["SET", "first", &value]), Value::ok());
+    assert_eq!(shop.call(&["SET", "crossing", &value]), Value::ok());
     let path = format!("/kv/second?db={shop_number}");
     cluster.server.request("PUT", &path, &[], Some(value.as_bytes())).assert_problem(507, "database_full");
     assert_eq!(cache.call(&["SET", "hot", "1"]), Value::ok());
@@ -47,7 +48,7 @@ fn queue_works_next_to_a_full_database_and_a_busy_cache() {
         }
     }
     assert!(events.read().unwrap().text().contains(":evicted page"));
-    assert_eq!(reported(shop_number, "keys"), 1);
+    assert_eq!(reported(shop_number, "keys"), 2);
     wait_until("the cache is within its limit", || {
         (reported(cache_number, "bytes") <= CACHE_BYTES).then_some(())
     });

@@ -74,10 +74,8 @@ fn push_through_any_node_serves_waiters_in_order() {
 fn flush_unblocks_consumer_group_reads_but_not_pops() {
     let cluster = Cluster::start();
     let mut redis = connect(&cluster.server);
-    // If another database contains a key, `FLUSHDB` deletes the keys one by one.
-    for (flush, other_database) in [("FLUSHALL", 0), ("FLUSHDB", 0), ("FLUSHDB", 1)] {
-        let select = format!("SELECT {other_database}");
-        redis.pipeline(&[&select, "SET other 1", "SELECT 0", "XGROUP CREATE stream group $ MKSTREAM"]);
+    for flush in ["FLUSHALL", "FLUSHDB", "EVAL return(redis.call('flushdb')) 0"] {
+        redis.query("XGROUP CREATE stream group $ MKSTREAM").unwrap();
         let mut pop = block(&cluster.server, "BLPOP list 0");
         let mut read = block(&cluster.server, "XREADGROUP GROUP group reader BLOCK 0 STREAMS stream >");
         assert_eq!(redis.query(flush).unwrap(), Value::ok());

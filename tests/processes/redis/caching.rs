@@ -1,7 +1,7 @@
 //! Client-side caching and keyspace notifications, through every node and across failures.
 
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::tenants::{ADMIN, BYSTANDER, TENANT_READER, TenantCluster};
+use catstore_harness::tenants::{ADMIN, BYSTANDER, TENANT_READER, TENANT_WRITER, TenantCluster};
 use catstore_harness::{
     Cluster, Fleet, Node, Rng, SplitCluster, TestEnv, WAIT_TIMEOUT, slot_counts, wait_until,
 };
@@ -164,8 +164,10 @@ fn notifications_continue_after_a_failover() {
 fn slow_patterns_delay_only_the_notifications_of_their_tenant() {
     let cluster = TenantCluster::start(1);
     let node = &cluster.servers[0];
-    let mut admin =
-        connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KA"]);
+    let mut admin = ADMIN.connect(node);
+    for token in [BYSTANDER, TENANT_WRITER] {
+        assert_eq!(token.connect(node).query("CONFIG SET notify-keyspace-events KA").unwrap(), Value::ok());
+    }
     let mut other = connect(node, &[&format!("AUTH {}", BYSTANDER.secret), "PSUBSCRIBE __key*"]);
     let mut slow = connect(node, &[&format!("AUTH {}", TENANT_READER.secret), "PSUBSCRIBE __key*:t/last"]);
     (0..20).for_each(|number| drop(slow.query(&format!("PSUBSCRIBE __key*{}b{number}", "a".repeat(240)))));
@@ -181,8 +183,10 @@ fn database_token_hears_only_of_its_own_keys() {
     let cluster = TenantCluster::start(1);
     let node = &cluster.servers[0];
     let log_in = format!("AUTH {}", TENANT_READER.secret);
-    let mut admin =
-        connect(node, &[&format!("AUTH {}", ADMIN.secret), "CONFIG SET notify-keyspace-events KEA"]);
+    let mut admin = ADMIN.connect(node);
+    for token in [ADMIN, TENANT_WRITER] {
+        assert_eq!(token.connect(node).query("CONFIG SET notify-keyspace-events KEA").unwrap(), Value::ok());
+    }
     let mut by_event = connect(node, &[&log_in, "SUBSCRIBE __keyevent@0__:set"]);
     let mut by_key = connect(node, &[&log_in, "PSUBSCRIBE __keyspace@*"]);
     let mut invalidations = connect(node, &[&log_in]);

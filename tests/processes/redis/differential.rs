@@ -238,6 +238,8 @@ fn dump() -> Vec<Command> {
 /// A cluster and a Redis server.
 struct Servers {
     cluster: Cluster,
+    /// The token of a database with two numbers, if the clients use one.
+    token: Option<String>,
     redis_port: u16,
     _redis: ChildGuard,
 }
@@ -248,12 +250,25 @@ impl Servers {
         // Some scripts take seconds of CPU time, and much longer on a busy machine.
         let cluster = Cluster::start_with(&["--max-transaction-time", "60s"]);
         let (redis, redis_port) = start_redis_server(&cluster.env, &program, &["--hz", "100"]);
-        Some(Servers { cluster, redis_port, _redis: redis })
+        Some(Servers { cluster, token: None, redis_port, _redis: redis })
+    }
+
+    /// Like [`Servers::start`], but the clients get a database, whose numbers are not those of the cluster.
+    fn start_with_token() -> Option<Servers> {
+        let servers = Servers::start()?;
+        servers.cluster.gateway();
+        let created = servers.cluster.run(&["database", "create", "shop", "--json"]).assert_exit(0).json();
+        servers.cluster.run(&["database", "create", "shop/1"]).assert_exit(0);
+        Redis::connect(servers.cluster.server.port).unwrap().pipeline(&["SET k0 other", "COPY k0 k1 DB 1"]);
+        Some(Servers { token: created["token"].as_str().map(str::to_owned), ..servers })
     }
 
     /// Connects to the node on `port` and to Redis.
     fn connect(&self, port: u16, protocol: &str) -> Client {
-        let [ours, theirs] = [port, self.redis_port].map(|port| Redis::connect(port).unwrap());
+        let [mut ours, theirs] = [port, self.redis_port].map(|port| Redis::connect(port).unwrap());
+        if let Some(token) = &self.token {
+            assert_eq!(ours.call(&["AUTH", token]).text(), "OK");
+        }
         let mut client = Client { ours, theirs };
         client.send(&[vec!["HELLO".into(), protocol.into()]]);
         client
@@ -286,9 +301,9 @@ impl Client {
     }
 }
 
-fn compare_random_commands(protocol: &str) {
+fn compare_random_commands(servers: Option<Servers>, protocol: &str) {
     const SUBSCRIBER: usize = 2;
-    let Some(servers) = Servers::start() else { return };
+    let Some(servers) = servers else { return };
     let worker = servers.cluster.server.port;
     let gateway = servers.cluster.gateway().port;
     // The commands of two clients are interleaved, so that each client modifies keys that the other is watching.
@@ -330,13 +345,19 @@ fn compare_random_commands(protocol: &str) {
 #[test]
 #[ignore = "make test-all"]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp2() {
-    compare_random_commands("2");
+    compare_random_commands(Servers::start(), "2");
 }
 
 #[test]
 #[ignore = "make test-all"]
 fn random_commands_get_the_same_replies_as_from_redis_in_resp3() {
-    compare_random_commands("3");
+    compare_random_commands(Servers::start(), "3");
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn token_of_a_database_gets_the_same_replies_as_from_redis() {
+    compare_random_commands(Servers::start_with_token(), "2");
 }
 
 /// Cases that random commands reach only once in many runs.
@@ -382,7 +403,17 @@ fn referenced_stream_entries_are_removed_as_in_redis() {
 #[test]
 #[ignore = "make test-all"]
 fn random_commands_cause_the_same_notifications_as_in_redis() {
-    let Some(servers) = Servers::start() else { return };
+    compare_notifications(Servers::start());
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn token_of_a_database_gets_the_same_notifications_as_from_redis() {
+    compare_notifications(Servers::start_with_token());
+}
+
+fn compare_notifications(servers: Option<Servers>) {
+    let Some(servers) = servers else { return };
     let mut rng = Rng::from_env();
     let [mut client, mut subscriber] =
         [&servers.cluster.server, servers.cluster.gateway()].map(|node| servers.connect(node.port, "2"));
@@ -390,12 +421,27 @@ fn random_commands_cause_the_same_notifications_as_in_redis() {
     client.send(&[expand(&mut rng, "CONFIG SET notify-keyspace-events EA")]);
     let steps = std::env::var("CATSTORE_DIFFERENTIAL_STEPS").map_or(1000, |steps| steps.parse().unwrap());
     for step in 0..steps {
-        let templates = if step % 300 == 299 { FLUSH_COMMANDS } else { family(&mut rng) };
-        let pipeline = [generate(&mut rng, templates), vec![expand(&mut rng, "SET end x")]].concat();
+        let templates = match step % 100 {
+            99 => FLUSH_COMMANDS,
+            30 | 60 => &["SELECT $db"],
+            _ => family(&mut rng),
+        };
+        // Notifications are in order within one number.
+        let ends = generate(
+            &mut rng,
+            &["EVAL for\ti=0,1\tdo\tredis.call('select',i)redis.call('set','end',1)end 0"],
+        );
+        let pipeline = [generate(&mut rng, templates), ends].concat();
         client.send(&pipeline);
         let [ours, theirs] = [&mut subscriber.ours, &mut subscriber.theirs].map(|server| {
             let messages = std::iter::repeat_with(|| Frame::read(server).items()[2..].to_vec());
-            let mut messages: Vec<_> = messages.take_while(|message| !message[1].is("end")).collect();
+            let mut ends = 0;
+            let until_ends = messages.take_while(|message| {
+                ends += usize::from(message[1].is("end"));
+                ends < DATABASES.len()
+            });
+            let mut messages: Vec<_> = until_ends.filter(|message| !message[1].is("end")).collect();
+            messages.sort_by_key(|message| format!("{:?}", message[0]).contains("@1__"));
             // Redis reports the TTL of each key before the key, and Valkey after it, as for `SET`.
             if pipeline[0][0] == "MSETEX" {
                 messages.sort();

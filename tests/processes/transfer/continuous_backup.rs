@@ -3,6 +3,7 @@
 //! `make qualify SUITES=backup` adds a bucket that throttles and fails, more moments, and the ignored tests.
 
 mod branches;
+mod flushes;
 mod history;
 mod outages;
 mod proxy;

@@ -248,3 +248,31 @@ fn hostile_source_gets_a_clear_error() {
         assert_eq!(Redis::connect(cluster.server.port).unwrap().query("FLUSHALL").unwrap(), Value::ok());
     }
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn source_may_have_a_self_signed_certificate() {
+    if !catstore_harness::has_program("redis-server") || !catstore_harness::has_program("openssl") {
+        return;
+    }
+    let cluster = Cluster::start();
+    for name in ["own", "other"] {
+        let line =
+            format!("req -x509 -newkey rsa:2048 -nodes -subj /CN=redis -keyout {name}.key -out {name}.pem");
+        let mut openssl = cluster.env.command("openssl");
+        openssl.args(line.split(' '));
+        catstore_harness::run_command(openssl, b"").assert_exit(0);
+    }
+    for protocol in ["TLSv1.2", "TLSv1.3"] {
+        let port = catstore_harness::free_port();
+        let options = format!(
+            "--tls-port {port} --tls-cert-file own.pem --tls-key-file own.key --tls-auth-clients no \
+             --tls-protocols {protocol} --repl-diskless-sync-delay 0"
+        );
+        let _source =
+            start_redis_server(&cluster.env, "redis-server", &options.split(' ').collect::<Vec<_>>());
+        let url = format!("rediss://127.0.0.1:{port}");
+        cluster.run(&["import", &url, "--source-ca", "own.pem"]).assert_exit(0);
+        assert!(cluster.run(&["import", &url, "--source-ca", "other.pem"]).stderr.contains("certificate"));
+    }
+}

@@ -2,6 +2,7 @@
 //! file, so a token that was overlooked would make its client an admin.
 
 mod random;
+mod sub_databases;
 
 use catstore_harness::fleet::{Fleet, Links};
 use catstore_harness::net::LinkState;
@@ -74,7 +75,7 @@ fn a_token_starts_in_its_database_and_is_known_by_its_name() {
 
     let mut redis = Redis::connect(node.port).unwrap();
     redis.call(&["HELLO", "2", "AUTH", "anyone", &token.0]);
-    assert_eq!(ask(&mut redis, &["SET a 1", "SELECT 16", "GET a", "ACL WHOAMI"]), "OK OK 1 pages/default");
+    assert_eq!(ask(&mut redis, &["SET a 1", "SELECT 0", "GET a", "ACL WHOAMI"]), "OK OK 1 pages/default");
     assert_eq!(token.get(node, "/kv/a").text(), "1");
     std::fs::write(cluster.env.path("cwd/token"), &token.0).unwrap();
     cluster.run(&["put", "b", "2", "--token-file", "token"]).assert_exit(0);
@@ -82,11 +83,19 @@ fn a_token_starts_in_its_database_and_is_known_by_its_name() {
 
     assert_eq!(ask(&mut redis, &["CONFIG GET maxmemory*"]), "maxmemory 1048576 maxmemory-policy allkeys-lru");
     for command in ["INFO", "EVAL return(redis.call('info')) 0"] {
-        let expected = ["maxmemory:1048576", "maxmemory_policy:allkeys-lru", "db16:keys=2,"];
+        let expected = ["maxmemory:1048576", "maxmemory_policy:allkeys-lru", "db0:keys=2,"];
         assert_contains(&ask(&mut redis, &[command]), &expected);
     }
+    admin.query("GET kept").unwrap();
+    redis.query("GET absent").unwrap();
     let info = ask(&mut redis, &["FLUSHALL", "INFO"]);
-    assert_contains(&info, &["used_memory:0\r", "evicted_keys:0\r"]);
+    assert_contains(
+        &info,
+        &["used_memory:0\r", "evicted_keys:0\r", "keyspace_hits:2\r", "keyspace_misses:1\r"],
+    );
+    wait_until("the list has the hit ratio", || {
+        cluster.run(&["database", "list"]).text().contains("66%").then_some(())
+    });
     assert_eq!(ask(&mut admin, &["GET kept", "CONFIG GET maxmemory"]), "1 maxmemory 0");
 
     assert_contains(&ask(&mut admin, &["CLIENT LIST"]), &["user=pages/default", "user=default"]);
@@ -107,7 +116,8 @@ fn channels_belong_to_the_database() {
     let [shop, reader, other] = ["create shop", "token shop --name reader --read-only", "create other"]
         .map(|line| Token::issue(&cluster, line));
     let mut admin = Redis::connect(gateway.port).unwrap();
-    admin.query("CONFIG SET notify-keyspace-events KA").unwrap();
+    admin.query("CONFIG SET notify-keyspace-events KEA").unwrap();
+    shop.listen(gateway, "CONFIG SET notify-keyspace-events KA");
     let [mut channel, mut pattern, mut shard] = ["SUBSCRIBE c", "PSUBSCRIBE *", "SSUBSCRIBE c"]
         .map(|command| reader.listen(&cluster.server, command));
 
@@ -136,7 +146,7 @@ fn channels_belong_to_the_database() {
     }
     let mut matched = [(); 4].map(|()| pattern.read().unwrap().text());
     matched.sort();
-    assert_eq!(matched[0], "pmessage * __keyspace@16__:own set");
+    assert_eq!(matched[0], "pmessage * __keyspace@0__:own set");
     assert_eq!(matched[1..], ["pmessage * c own"; 3]);
 }
 
@@ -248,7 +258,6 @@ fn tokens_and_limits_need_no_master_even_after_a_restart() {
     let mut redis = token.connect(&cluster.worker);
     wait_until("the worker serves", || (ask(&mut redis, &["GET a"]) == "1").then_some(()));
     revoked.get(&cluster.worker, "/kv/a").assert_status(401);
-    redis.call(&["SELECT", "0"]).assert_error("NOPERM");
     let value = "x".repeat(400_000);
     let replies = ["b", "c", "d", "e"].map(|key| redis.call(&["SET", key, &value]));
     assert_eq!(replies[0], Value::ok());

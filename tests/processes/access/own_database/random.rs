@@ -17,7 +17,8 @@ const SECRET_LIMIT: &str = "987654321987";
 /// The number of attempts with each command, subcommand and endpoint.
 const ATTEMPTS: usize = 4;
 
-const DATABASES: &[&str] = &["0", "1", "16", "17"];
+/// In the cluster, 16 is `first`, 17 is the victim, 18 is `first/3`, and 19 is number 2 of the victim.
+const DATABASES: &[&str] = &["0", "1", "2", "3", "16", "17", "18", "19"];
 /// Keys and prefixes, also in the stored form of other databases.
 const KEYS: &[&[u8]] = &[
     b"k0",
@@ -35,6 +36,8 @@ const KEYS: &[&[u8]] = &[
     b"\xff\xdb\x11k0",
     b"\xff\xdb\x11l0",
     b"\xff\xdb\x11h0",
+    b"\xff\xdb\x13*",
+    b"\xff\xdb\x13k0",
 ];
 const WORDS: &[&str] = &["0", "0", "1", "-1", "17", "DB", "MATCH", "ALL", "LEFT", "ON"];
 
@@ -102,9 +105,10 @@ impl Attacker<'_> {
     /// Asserts that a reply to `request` says nothing about other databases.
     fn check(&self, request: &str, reply: &str) {
         let mut signs = vec![SECRET.to_owned(), SECRET_LIMIT.to_owned()];
-        // Stored keys are not UTF-8, so JSON has them in Base64: the marker, database 1 or 17, and the secret.
-        signs.extend(["/9sBczNjcmV0", "/9sRczNjcmV0"].map(str::to_owned));
-        for other in &self.others {
+        // Stored keys are not UTF-8, so JSON has them in Base64: the marker, database 1, 17 or 19, and the secret.
+        signs.extend(["/9sBczNjcmV0", "/9sRczNjcmV0", "/9sTczNjcmV0"].map(str::to_owned));
+        // The attacker sees its own databases as 0 and 3.
+        for other in self.others.iter().filter(|other| !["0", "3"].contains(other)) {
             signs.extend([
                 format!("db{other}:keys"),
                 format!("\"number\":{other},"),
@@ -243,7 +247,8 @@ impl Attacker<'_> {
         let body = body.to_string();
         let bearer = format!("Bearer {}", self.token.0);
         let target = pick(rng, &self.nodes).address();
-        let headers = [("Authorization", &*bearer), ("Catstore-Node", &*target)];
+        let numbers = pick(rng, &["Catstore-Numbers", "Other"]);
+        let headers = [("Authorization", &*bearer), ("Catstore-Node", &*target), (numbers, "cluster")];
         let node = pick(rng, &self.nodes);
         let reply = node.request(method, path, &headers, has_body.then_some(body.as_bytes()));
         self.check(&format!("{method} {path}"), &reply.text());
@@ -255,25 +260,33 @@ impl Attacker<'_> {
 fn snapshot(node: &Node, databases: &[&str]) -> Vec<String> {
     let list = |database| node.get(&format!("/kv?values=true&db={database}")).assert_status(200).text();
     let mut parts: Vec<String> = databases.iter().map(list).collect();
-    parts.push(node.get("/cluster").json()["databases"].to_string());
+    let mut settings = node.get("/cluster").json();
+    parts.extend(databases.iter().map(|database| settings["databases"][database].take().to_string()));
     parts.push(ask(&mut Redis::connect(node.port).unwrap(), &["CONFIG GET *"]));
     parts
 }
 
-fn attack_from(own: &str) {
+/// `own` are the databases of the attacker, beginning with that of its token.
+fn attack_from(own: &[&str]) {
     let cluster = Cluster::start();
     let node = &cluster.server;
     let nodes = [node, cluster.gateway()];
     Token::issue(&cluster, "create first");
     let victim = Token::issue(&cluster, &format!("create {SECRET} --max-size {SECRET_LIMIT}B"));
-    let token = Token::issue(&cluster, &format!("token {own} --name attacker"));
-    let others = DATABASES.iter().copied().filter(|database| *database != own).collect();
+    for name in ["first/3", &format!("{SECRET}/2")] {
+        cluster.run(&["database", "create", name]).assert_exit(0);
+    }
+    let token = Token::issue(&cluster, &format!("token {} --name attacker", own[0]));
+    let others = DATABASES.iter().copied().filter(|database| !own.contains(database)).collect();
     let mut attacker = Attacker { token, nodes, others, rng: Rng::from_env() };
     let mut admin = Redis::connect(node.port).unwrap();
     admin.query("CONFIG SET slowlog-log-slower-than 0 notify-keyspace-events KEA").unwrap();
 
     // The attacker listens in every way while the others are filled.
     let token = &attacker.token;
+    for token in [token, &victim] {
+        token.listen(node, "CONFIG SET notify-keyspace-events A$E");
+    }
     let mut invalidations = token.connect(node);
     let redirect = format!("CLIENT TRACKING ON BCAST REDIRECT {}", ask(&mut invalidations, &["CLIENT ID"]));
     invalidations.query("SUBSCRIBE __redis__:invalidate").unwrap();
@@ -295,7 +308,10 @@ fn attack_from(own: &str) {
         admin.pipeline(&fill);
     }
     let mut owner = victim.connect(node);
-    owner.pipeline(&fill);
+    for number in ["2", "0"] {
+        owner.call(&["SELECT", number]);
+        owner.pipeline(&fill);
+    }
     tracker.query("SET finished 1").unwrap();
     for mut listener in listeners {
         let mut text = String::new();
@@ -309,6 +325,7 @@ fn attack_from(own: &str) {
     // A guess at a name gets the same answer whether it is right or wrong.
     let guess = |name: &str| token.get(node, &format!("/kv?db={name}")).text().replace(name, "");
     assert_eq!(guess(SECRET), guess("absent"));
+    assert_eq!(guess(&format!("{SECRET}/2")), guess(&format!("{SECRET}/3")));
 
     let digest = ask(&mut owner, &["SCRIPT LOAD return(1)"]);
     let mut subscriber = victim.listen(node, &format!("SUBSCRIBE {SECRET}"));
@@ -334,12 +351,12 @@ fn attack_from(own: &str) {
 #[test]
 #[ignore = "make test-all"]
 fn a_token_reaches_nothing_of_another_database() {
-    attack_from("16");
+    attack_from(&["16", "18"]);
 }
 
 /// The names of database 0 are stored keys, so it can spell those of every other database.
 #[test]
 #[ignore = "make test-all"]
 fn a_token_of_database_0_reaches_nothing_of_another_database() {
-    attack_from("0");
+    attack_from(&["0"]);
 }

@@ -1,0 +1,118 @@
+//! The tokens of `shop` reach `shop/N` as number N.
+
+use super::{Token, ask, assert_contains};
+use catstore_harness::background::Background;
+use catstore_harness::redis_client::{Redis, Value, start_redis_server};
+use catstore_harness::{Cluster, CmdOutput, binary, wait_until};
+
+#[track_caller]
+fn run(cluster: &Cluster, line: &str) -> CmdOutput {
+    cluster.run(&line.split(' ').collect::<Vec<_>>()).assert_exit(0)
+}
+
+const FILL: [&str; 6] = ["SELECT 5", "SET key five", "SELECT 1", "SET key one", "SELECT 0", "SET key zero"];
+const READ: [&str; 6] = ["SELECT 5", "GET key", "SELECT 1", "GET key", "SELECT 0", "GET key"];
+const FILLED: &str = "OK five OK one OK zero";
+
+#[test]
+fn each_number_has_its_own_keys_and_policy() {
+    let cluster = Cluster::start();
+    let node = &cluster.server;
+    let shop = Token::issue(&cluster, "create shop");
+    let mut redis = shop.listen(node, "SET job 1");
+
+    // A library carries on after the error, and must not flush the queue.
+    for reply in redis.pipeline(&["SELECT 1", "FLUSHDB", "GET job", "EVAL return 0"]) {
+        reply.assert_error("`catstore database create shop/1`");
+    }
+    run(&cluster, "database create shop/1 --max-size 1MiB --evict=volatile-lru");
+    assert_eq!(
+        ask(&mut redis, &["SET page 1", "CONFIG GET maxmemory-policy"]),
+        "OK maxmemory-policy volatile-lru"
+    );
+    assert_eq!(shop.get(node, "/kv/page?db=1").text(), "1");
+    assert_eq!(run(&cluster, "get page --db shop/1").text(), "1");
+    let reports = ask(&mut redis, &["CONFIG GET databases", "INFO keyspace", "CLIENT INFO"]);
+    assert_contains(&reports, &["databases 2", "db0:keys=1,", "db1:keys=1,", " db=1 "]);
+    assert_eq!(ask(&mut redis, &["FLUSHDB", "DBSIZE", "SELECT 0", "MOVE job 1", "SELECT 1"]), "OK 0 OK 1 OK");
+
+    // The number of a dropped sub-database passes to another application.
+    run(&cluster, "database drop shop/1 --yes");
+    run(&cluster, "put job secret --db 17");
+    assert!(matches!(redis.query("GET job"), Err(_) | Ok(Value::Error(_))));
+
+    run(&cluster, "database create shop/2");
+    run(&cluster, "put page 2 --db shop/2");
+    run(&cluster, "database set shop --name store");
+    assert_eq!(run(&cluster, "get page --db store/2").text(), "2");
+    run(&cluster, "database drop store --yes");
+    assert!(!run(&cluster, "database list").text().contains("store"));
+    assert_eq!(ask(&mut Redis::connect(node.port).unwrap(), &["INFO keyspace"]).matches(":keys=").count(), 1);
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn numbers_and_notifications_move_together() {
+    let cluster = Cluster::start();
+    let mut other = cluster.env.join(&cluster.server, &["--group", "b"]);
+    let shop = Token::issue(&cluster, "create shop --group 0");
+    run(&cluster, "database create shop/1");
+    let mut redis = shop.listen(&cluster.server, "CONFIG SET notify-keyspace-events Eg");
+    let mut subscriber = shop.listen(&cluster.server, "PSUBSCRIBE __keyevent@*");
+    run(&cluster, "database set shop --group b");
+    run(&cluster, "database create shop/5");
+
+    redis.pipeline(&FILL);
+    assert_eq!(
+        redis.transaction(&["COPY key copy DB 5", "SELECT 1", "FLUSHDB", "GET key"]).text(),
+        "1 OK OK "
+    );
+    assert_eq!(subscriber.read().unwrap().text(), "pmessage __keyevent@* __keyevent@5__:copy_to copy");
+    for name in ["shop", "shop/1", "shop/5"] {
+        let database = cluster.server.get(&format!("/databases/{name}")).json()["database"].take();
+        assert_eq!(database["groups"][0], other.index(), "{name}");
+    }
+    other.kill_and_restart();
+    wait_until("the group serves", || {
+        (ask(&mut shop.connect(&other), &READ) == "OK five OK  OK zero").then_some(())
+    });
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn redis_with_several_numbers_moves_in_and_out_as_one() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
+    let cluster = Cluster::start();
+    let node = &cluster.server;
+    let (_source, port) =
+        start_redis_server(&cluster.env, "redis-server", &["--repl-diskless-sync-delay", "0"]);
+    let mut source = Redis::connect(port).unwrap();
+    source.pipeline(&FILL.map(|command| command.replace("key ", "key old-")));
+    let shop = Token::issue(&cluster, "create shop");
+    let mut command = cluster.env.command(binary());
+    let url = format!("redis://127.0.0.1:{port}");
+    command.args(["import", &url, "--follow", "--into-db", "shop", "--master", &node.address()]);
+    let mut import = Background::start(command);
+    import.wait_for(&["in step"]);
+    source.pipeline(&["FLUSHALL", "SET key moved", "MOVE key 5"]);
+    source.pipeline(&FILL);
+    run(&cluster, &format!("import {url} --cut-over"));
+    import.assert_exit(0);
+    assert_eq!(ask(&mut shop.connect(node), &READ), FILLED);
+
+    run(&cluster, "export shop.rdb --db shop");
+    let (_target, port) = start_redis_server(&cluster.env, "redis-server", &["--dbfilename", "shop.rdb"]);
+    assert_eq!(ask(&mut Redis::connect(port).unwrap(), &READ), FILLED);
+
+    run(&cluster, "backup all.tar");
+    for (name, line) in [("imported", "import shop.rdb"), ("restored", "restore all.tar --db shop")] {
+        let token = Token::issue(&cluster, &format!("create {name}"));
+        run(&cluster, &format!("{line} --into-db {name}"));
+        assert_eq!(ask(&mut token.connect(node), &READ), FILLED, "{line}");
+    }
+    let new = Cluster::start();
+    run(&new, &format!("restore {}", cluster.env.path("cwd/all.tar").display()));
+    assert_eq!(ask(&mut shop.connect(&new.server), &READ), FILLED);
+}
