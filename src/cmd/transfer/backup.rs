@@ -42,7 +42,7 @@ pub struct Args {
     /// With --follow, how far back moments stay restorable [default: as the repository records, or 7d for a new one]
     #[arg(long, value_name = "TIME", requires = "follow", value_parser = parse_keep)]
     keep: Option<Duration>,
-    /// Do not ask before a shorter --keep deletes moments
+    /// Do not ask before a shorter --keep deletes moments, or before changing to another repository
     #[arg(short, long, requires = "follow")]
     yes: bool,
     /// With --follow, begin by copying all keys again, for example because `restore` has found a damaged object
@@ -97,6 +97,7 @@ impl Args {
     }
 
     fn follow(&self, repository: &Path) -> Result<()> {
+        crate::cmd::run::demo::exit_with_parent();
         service_manager::report_started_soon();
         let client = self.client.connect_patiently()?;
         // The repository holds every key.
@@ -107,9 +108,7 @@ impl Args {
             reconnect: &|| self.client.connect_with_timeout(RECONNECT_TIMEOUT),
             objects: &Objects::open(repository)?.stopped_by(&stop),
             keep: self.keep,
-            confirm_shortening: &|| {
-                if self.yes { Ok(()) } else { output::confirm("a shorter --keep", "Delete them?") }
-            },
+            confirm: &|subject, question| if self.yes { Ok(()) } else { output::confirm(subject, question) },
             takes_new_bases: self.new_base,
             stop: &stop,
             progress: progress::bytes_bar,

@@ -79,6 +79,8 @@ pub(super) struct Expiry<'a> {
     pub catalog: &'a Catalog,
     /// The other branches.
     pub others: &'a [Catalog],
+    /// The sessions that no other one continues.
+    pub tips: &'a [&'a Session],
     /// The groups that no longer exist.
     pub ended: &'a [u32],
     pub now: u64,
@@ -99,7 +101,7 @@ impl Expiry<'_> {
         let mut branches = vec![(inventory.branch(session), Needs::of(catalog, cutoff, now, self.ended))];
         for other in self.others {
             let cutoff = count_back(&times, now, other.keep_ms.max(session.keep_ms));
-            if last_times[&other.branch] >= cutoff {
+            if last_times[&other.branch] >= cutoff || self.is_original(other) {
                 branches.push((
                     inventory.branch(&inventory.sessions[&other.branch]),
                     Needs::of(other, cutoff, now, &[]),
@@ -136,6 +138,16 @@ impl Expiry<'_> {
         };
         let sessions = inventory.sessions.values().filter(is_unused).map(|old| session_path(old.id));
         [manifests, rest, sessions.collect()]
+    }
+
+    /// Returns whether `other` is of a cluster that this one was copied or restored from, and that has gone on since. A drill
+    /// must leave it its last chain, however long the original has not been archived.
+    fn is_original(&self, other: &Catalog) -> bool {
+        let Some(cluster) = other.cluster.as_ref().filter(|cluster| **cluster != self.session.cluster) else {
+            return false;
+        };
+        self.tips.iter().any(|tip| tip.id == other.branch)
+            && self.inventory.lineage(self.session).any(|ancestor| ancestor.cluster == *cluster)
     }
 
     fn complete_bases(&self) -> BTreeSet<(TimelineId, u64, u32)> {

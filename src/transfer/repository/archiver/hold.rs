@@ -22,7 +22,7 @@ pub(super) fn send(client: &Client, group: u32, command: HoldCommand) -> Result<
         HoldReply::Diverged => Ok(None),
         HoldReply::Busy => {
             Err(Error::new(ErrorCode::Conflict, "another archiver is running for this cluster")
-                .hint("stop it first"))
+                .hint("stop it first, or let a service manager restart this one until it can take over"))
         }
     }
 }

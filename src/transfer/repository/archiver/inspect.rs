@@ -45,11 +45,11 @@ impl Archiver<'_> {
                 self.send(group, HoldAction::CountGap)?;
             }
         }
-        let mut others =
-            inventory.with_sources(&inventory.tips(Some(self.session.id), self.settings.objects)?);
+        let tips = inventory.tips(Some(self.session.id), self.settings.objects)?;
+        let mut others = inventory.with_sources(&tips);
         others.retain(|other| other.id != self.session.id);
         self.report_second_writer(&inventory, &others);
-        self.expire(&inventory, &catalog, &others)
+        self.expire(&inventory, &catalog, &others, &tips)
     }
 
     /// Reads the inventory, and writes the marker and the sessions of this branch again if they have been lost.
@@ -89,7 +89,13 @@ impl Archiver<'_> {
         self.needs_inspection.store(true, Ordering::Relaxed);
     }
 
-    fn expire(&self, inventory: &Inventory, catalog: &Catalog, others: &[&Session]) -> Result<()> {
+    fn expire(
+        &self,
+        inventory: &Inventory,
+        catalog: &Catalog,
+        others: &[&Session],
+        tips: &[&Session],
+    ) -> Result<()> {
         let streams = self.streams.lock();
         let ended = streams.iter().filter(|(_, stream)| stream.has_ended.load(Ordering::Relaxed));
         let ended: Vec<u32> = ended.map(|(group, _)| *group).collect();
@@ -107,6 +113,7 @@ impl Archiver<'_> {
             session: &self.session,
             catalog,
             others: &others,
+            tips,
             ended: &ended,
             now: wall_clock_ms(),
         };

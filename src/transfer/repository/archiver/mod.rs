@@ -58,8 +58,8 @@ pub struct Settings<'a> {
     pub objects: &'a Objects,
     /// How far back moments stay restorable, unless that is to stay as the repository records it.
     pub keep: Option<Duration>,
-    /// Fails unless the operator agrees that `keep` deletes moments.
-    pub confirm_shortening: &'a (dyn Fn() -> Result<()> + Sync),
+    /// Fails unless the operator agrees. It is given what needs consent, and the question.
+    pub confirm: &'a (dyn Fn(&str, &str) -> Result<()> + Sync),
     /// Whether to take bases even of the groups whose chains can be continued.
     pub takes_new_bases: bool,
     /// Stops the archiver when it is set.

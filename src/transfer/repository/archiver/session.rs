@@ -31,6 +31,18 @@ pub(super) fn plan(
         keep_ms: keep_ms.unwrap_or(DEFAULT_KEEP_MS),
         ..Session::default()
     };
+    // If an archiver on another machine had a directory of its own, each would hold only a part of the history.
+    if let (Some(last), Some(repository)) = (hold.session, &hold.repository)
+        && !hold.is_restored
+        && !inventory.sessions.contains_key(&last)
+        && inventory.newest().is_none_or(|newest| newest.cluster == cluster)
+    {
+        (settings.report)(&format!(
+            "this cluster was last archived to {repository}, but {} on this machine lacks that history",
+            objects.name
+        ));
+        (settings.confirm)("a change of the repository", "Continue here, with a gap?")?;
+    }
     let Some(newest) = inventory.newest() else { return Ok(session) };
     let parent = find_parent(inventory, cluster, hold).ok_or_else(|| {
         let detail =
@@ -64,7 +76,7 @@ pub(super) fn plan(
             format_time(*oldest.start()),
             format_time(cutoff)
         ));
-        (settings.confirm_shortening)()?;
+        (settings.confirm)("a shorter --keep", "Delete them?")?;
         session.waived_until = cutoff;
     }
     Ok(session)

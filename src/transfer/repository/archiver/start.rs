@@ -43,6 +43,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     // Nothing is written by a second archiver, and nothing is held for one that cannot write.
     let id = random_u64()?;
     let mut hold = take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Pause })?;
+    let last_session = hold.session;
     let inventory = Inventory::read(objects)?;
     if hold.session.is_none()
         && !inventory.sessions.is_empty()
@@ -52,10 +53,21 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     }
     let session = session::plan(&settings, &inventory, &view.cluster, &hold)?;
     let catalog = inventory.catalog(&session, objects)?;
-    if inventory.marker_problem.is_some() {
-        write_marker(objects)?;
+
+    // Archivers on several machines may have got this far. The inventory is outdated if one of them has run meanwhile.
+    if take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Renew })?.session
+        != last_session
+    {
+        send(client, first, HoldCommand { archiver: id, action: HoldAction::Pause })?;
+        return Err(Error::new(ErrorCode::Conflict, "another archiver has just run for this cluster")
+            .hint("try again"));
     }
-    session.write(objects)?;
+    let marked = if inventory.marker_problem.is_some() { write_marker(objects) } else { Ok(()) };
+    if let Err(error) = marked.and_then(|()| session.write(objects)) {
+        let action = if last_session.is_some() { HoldAction::Pause } else { HoldAction::End };
+        let _ = send(client, first, HoldCommand { archiver: id, action });
+        return Err(error);
+    }
     let action =
         HoldAction::Report { repository: objects.absolute_name(), session: session.id, problem: None };
     take_lease(client, first, HoldCommand { archiver: id, action })?;

@@ -87,6 +87,10 @@ impl Bucket {
         let location = self.locate(path);
         let get = async || match download(&self.full, &location, path).await.map_err(Failure::from) {
             Err(Failure { cause: Cause::NoSuchObject, .. }) => Ok(Err(super::missing(path))),
+            // Like a missing object, it matters only to the moments that need it.
+            Err(Failure { cause: Cause::Archived, .. }) => {
+                Ok(Err(super::damaged(path, "is in cold storage")))
+            }
             result => result,
         };
         self.patience.request("read", get).await.map_err(|failure| self.patience.error("read", &failure))?

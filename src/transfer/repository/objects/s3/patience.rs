@@ -34,6 +34,8 @@ pub enum Cause {
     /// There are no keys, or they have expired.
     Credentials,
     NoSuchObject,
+    /// A lifecycle rule has moved the object to cold storage.
+    Archived,
     /// The server would give the same answer again.
     Rejected,
 }
@@ -66,6 +68,7 @@ impl From<object_store::Error> for Failure {
                 Cause::Credentials
             }
             (_, Some("NoSuchBucket" | "NotImplemented")) => Cause::Rejected,
+            (_, Some("InvalidObjectState")) => Cause::Archived,
             (Some(404), _) => Cause::NoSuchObject,
             (Some(408 | 429 | 500 | 502..), _) => Cause::Busy,
             (None, _) if is_transport => Cause::Unreachable,
@@ -151,7 +154,7 @@ impl Patience {
             Cause::Unreachable if !has_succeeded => FIRST_CONTACT_PATIENCE,
             Cause::Credentials if !has_succeeded || self.has_fixed_keys => Duration::ZERO,
             Cause::Busy | Cause::Unreachable | Cause::Credentials => PATIENCE,
-            Cause::NoSuchObject | Cause::Rejected => Duration::ZERO,
+            Cause::NoSuchObject | Cause::Archived | Cause::Rejected => Duration::ZERO,
         }
     }
 
