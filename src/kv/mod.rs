@@ -49,6 +49,7 @@ pub use eval::{
     Response, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
     read_until_cancelled, too_expensive_for_a_reader,
 };
+pub use model::entry::{Flush, FlushCause, UndoTag};
 pub use model::migrations::{
     Departure, InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition,
 };

@@ -10,7 +10,6 @@
 //! cannot start while any group is down. Until it can, their subscribers are served by the notifiers of the databases that
 //! their channels name.
 
-use super::tracking::Tracking;
 use super::{Push, Watcher};
 use crate::access::{Caller, Databases};
 use crate::api::slots::split_database;
@@ -159,9 +158,9 @@ impl Push {
         Some(self.host.view().policy(database).parent.unwrap_or(Parent { database, number: 0 }))
     }
 
-    /// Returns the clients whose caches `notifier` invalidates.
-    fn trackers_of(&self, notifier: &Notifier) -> Arc<Tracking> {
-        self.tracking(self.application_of(notifier).map(|application| application.database))
+    /// Returns the database whose tokens have their caches invalidated by `notifier`.
+    fn owner_of(&self, notifier: &Notifier) -> Option<u8> {
+        self.application_of(notifier).map(|application| application.database)
     }
 
     /// Returns the events that `notifier` delivers to the subscribers without the token of a database.
@@ -225,7 +224,7 @@ impl Push {
             }
             self.keep_sub_notifiers(notifier, &mut sub_notifiers);
             let started = self.watch_everything(notifier.database, CUT_TIMEOUT).await;
-            self.trackers_of(notifier).flush();
+            self.tracking(self.owner_of(notifier)).flush();
             if has_gap && started.is_ok() {
                 self.disconnect_listeners(notifier);
             }
@@ -285,7 +284,7 @@ impl Push {
                 notifier.wake.notify_one();
             }
             if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
-                self.trackers_of(notifier).flush();
+                self.tracking(self.owner_of(notifier)).flush();
                 flushed_at = Instant::now();
             }
         }
@@ -293,7 +292,7 @@ impl Push {
     }
 
     async fn deliver_events(&self, notifier: &Notifier, events: &[Event]) {
-        let trackers = self.trackers_of(notifier);
+        let trackers = self.tracking(self.owner_of(notifier));
         let mut changes = Vec::new();
         let mut notifications = Vec::new();
         let followed = notifier.database.map_or(Databases::ALL, Databases::only);

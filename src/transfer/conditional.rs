@@ -10,6 +10,7 @@ use crate::client::Client;
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Expiry;
+use crate::kv::UndoTag;
 use crate::kv::dump::KeyInfo;
 use crate::kv::dump::load::LoadStep;
 use crate::kv::dump::state::Fragments;
@@ -122,8 +123,8 @@ pub enum Action<'a> {
     Delete,
     /// Sets or removes the deadline.
     Expire(Option<u64>),
-    /// Sets a field with its deadline, a member of a sorted set, or a member of a set.
-    PutElement(Item),
+    /// Sets fields with their deadlines, members of a sorted set, or members of a set.
+    PutElements(KeyType, Vec<Item>),
     /// Removes the element with this name. Removing the last one deletes the key.
     RemoveElement(KeyType, Vec<u8>),
 }
@@ -158,17 +159,17 @@ struct Prepared {
 /// Sends the writes of one undo.
 pub struct Writer<'a> {
     loader: Loader<'a>,
-    undo_id: u64,
+    tag: UndoTag,
 }
 
 impl<'a> Writer<'a> {
-    /// Creates a writer whose transactions carry `undo_id`. `purpose` goes into a node's audit log.
+    /// Creates a writer whose transactions carry `tag`. `purpose` goes into a node's audit log.
     ///
     /// # Errors
     ///
     /// Fails if the client's token may not write.
-    pub fn new(client: &'a Client, undo_id: u64, purpose: &str) -> Result<Writer<'a>> {
-        Ok(Writer { loader: Loader::new(client, purpose)?, undo_id })
+    pub fn new(client: &'a Client, tag: UndoTag, purpose: &str) -> Result<Writer<'a>> {
+        Ok(Writer { loader: Loader::new(client, purpose)?, tag })
     }
 
     /// Applies each of `writes` at most once, whatever becomes of the others. Those of one key are applied in order.
@@ -215,6 +216,7 @@ impl<'a> Writer<'a> {
         weight += match &guard {
             Guard::Value(state) => state.bytes as usize,
             Guard::Element { name, .. } => name.len(),
+            Guard::Lacks(_, names) => names.iter().map(|name| ELEMENT_WEIGHT + name.len()).sum(),
             Guard::Absent | Guard::Version(_) | Guard::Deadline(_) => 0,
         };
         let mut is_staged = false;
@@ -240,18 +242,16 @@ impl<'a> Writer<'a> {
                 encode(&select(KeyType::default()), &mut load);
                 encode(&LoadStep::Expire(deadline.map(expiry)), &mut load);
             }
-            Action::PutElement(item) => {
-                if let Some(omission) = self.loader.check_size(item.size() + load.len()) {
+            Action::PutElements(key_type, items) => {
+                let bytes: usize = items.iter().map(Item::size).sum();
+                if let Some(omission) = self.loader.check_size(bytes + load.len()) {
                     return Ok(Err(omission));
                 }
-                weight += item.size();
-                let key_type = match item {
-                    Item::Field { .. } => KeyType::Hash,
-                    Item::Scored { .. } => KeyType::SortedSet,
-                    _ => KeyType::Set,
-                };
+                weight += bytes;
                 encode(&select(key_type), &mut load);
-                encode(&LoadStep::Item(Element(item)), &mut load);
+                for item in items {
+                    encode(&LoadStep::Item(Element(item)), &mut load);
+                }
             }
             Action::RemoveElement(key_type, name) => {
                 if let Some(omission) = self.loader.check_size(name.len() + load.len()) {
@@ -272,7 +272,7 @@ impl<'a> Writer<'a> {
         for write in writes {
             load.extend_from_slice(&write.load);
         }
-        encode(&LoadStep::TagUndo(self.undo_id), &mut load);
+        encode(&LoadStep::TagUndo(self.tag), &mut load);
         let result = self.loader.client.load(Some(&first.key), &load, None).map(drop);
         if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
             self.loader.client.cluster()?;

@@ -29,6 +29,7 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// How often `--wait` repeats the check, and how often it says what it is waiting for.
 const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+const NO_BACKUP: &str = "no continuous backup, so mistakes cannot be undone; start one with `catstore backup --follow REPOSITORY`\n";
 /// The number of databases in the table, and in the note on a full disk.
 const MAX_DATABASE_ROWS: usize = 20;
 const MAX_NAMED_DATABASES: usize = 3;
@@ -600,7 +601,7 @@ fn upgrade_note(status: &MasterStatus) -> Option<String> {
     })
 }
 
-/// Describes the continuous backup, if there is one.
+/// Describes the continuous backup, or its absence.
 fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     const STALE_MS: u64 = 60_000;
     let archives = || {
@@ -609,16 +610,25 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
             .filter(|group| group.has_slots() && group.keys.is_some())
             .map(|group| group.archive.as_ref())
     };
-    let age_ms = archives().flatten().map(|archive| archive.age_ms).max()?;
+    let silent: Vec<String> = groups
+        .iter()
+        .filter(|group| group.has_slots() && group.keys.is_none())
+        .map(|group| group.group.to_string())
+        .collect();
+    let Some(age_ms) = archives().flatten().map(|archive| archive.age_ms).max() else {
+        return (silent.is_empty() && archives().next().is_some()).then(|| NO_BACKUP.to_owned());
+    };
     let age = text::format_seconds(age_ms / 1000);
-    let mut line = if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
+    let mut line = if !silent.is_empty() {
+        let groups = silent.join(", ");
+        format!(
+            "continuous backup: its age is unknown while group {groups} is down; see `catstore restore --list`"
+        )
+    } else if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
         format!("continuous backup: restorable up to {age} ago")
     } else {
         format!("continuous backup: not restorable yet after {age}")
     };
-    for group in groups.iter().filter(|group| group.has_slots() && group.keys.is_none()) {
-        line += &format!(", but unknown for group {}", group.group);
-    }
     let gaps = archives().flatten().map(|archive| archive.gaps).max().filter(|gaps| *gaps > 0);
     line.extend(gaps.map(|gaps| format!("; it has had {}", text::pluralize(gaps, "gap"))));
     line.extend(
@@ -1021,6 +1031,8 @@ mod tests {
              \n\
              GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
              \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
+                .to_owned()
+                + NO_BACKUP
         );
     }
 

@@ -1,6 +1,6 @@
 //! `catstore demo`: runs servers in a temporary directory, with sample data of every type, and databases for a shop,
-//! a queue and a cache. The servers are child processes that exit with the demo, and one that the user kills is started
-//! again.
+//! a queue and a cache. The servers and an archiver are child processes that exit with the demo. A server that the user
+//! kills is started again.
 
 use crate::api::{Eviction, MasterStatus, NewDatabase, WorkerReport};
 use crate::backoff::Backoff;
@@ -72,12 +72,12 @@ pub struct Args {
     exit: bool,
 }
 
-/// If this node was started by a demo, arranges for it to receive SIGTERM when the demo exits.
+/// If this process was started by a demo, arranges for it to receive SIGTERM when the demo exits.
 pub fn exit_with_parent() {
     if std::env::var_os(EXIT_WITH_PARENT_ENV).is_some()
         && let Err(error) = crate::system::exit_with_parent()
     {
-        log::warn!("this node may outlive the demo that started it: {error}");
+        log::warn!("this process may outlive the demo that started it: {error}");
     }
 }
 
@@ -106,6 +106,7 @@ impl Args {
 
         let nodes = join_ports(&ports);
         let client = Client::connect(&nodes)?;
+        let _archiver = DemoArchiver::start(&nodes, dir.path())?;
         store_samples(&client, ports[0])?;
         let cache = create_databases(&client, ports[0])?;
         print_status(&client, servers.len())?;
@@ -195,6 +196,10 @@ fn print_status(client: &Client, servers: usize) -> Result<()> {
             .groups
             .iter()
             .all(|group| group.voters.len() >= voters && group.state == crate::api::GroupState::Healthy)
+            && status
+                .groups
+                .iter()
+                .all(|group| group.archive.as_ref().is_some_and(|archive| archive.is_restorable))
             && status.workers.iter().all(|worker| worker.report.as_ref().is_some_and(has_evicted))
     };
     while !is_complete(&status) && backoff.sleep() {
@@ -224,6 +229,11 @@ fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Res
          {program} get cat:felix\n  \
          {program} du --db shop\n  \
          curl http://127.0.0.1:{port}/kv/A\n"
+    );
+    text += &format!(
+        "Flush a database by mistake, and undo that with the command that `history` prints:\n  \
+         curl -d '{{\"args\":[\"FLUSHDB\"]}}' 'http://127.0.0.1:{port}/command?db=shop'\n  \
+         {program} history --db shop\n"
     );
     if servers.len() >= 3 {
         text += &format!(
@@ -280,18 +290,7 @@ impl DemoServer {
             "--data",
             &data.to_string_lossy(),
         ];
-        output::write(format!("$ {} {}\n", program(), arguments.join(" ")).as_bytes())?;
-        let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
-        command
-            .args(arguments)
-            // The user's `CATSTORE_*` variables must not affect the demo.
-            .env_clear()
-            .env(EXIT_WITH_PARENT_ENV, "1")
-            .env("RUST_LOG", "error,audit=off")
-            .current_dir(dir)
-            .stdin(Stdio::null())
-            // Ctrl-C is for the demo, which stops the servers itself.
-            .process_group(0);
+        let mut command = child_command(&arguments, dir)?;
         let output = data.with_extension("out");
         let child = spawn(&mut command, &output)?;
         Ok(DemoServer { port, command, child, output, state: State::Starting })
@@ -326,6 +325,44 @@ impl DemoServer {
             (State::Ready, None) => {}
         }
         Ok(())
+    }
+}
+
+/// Prints and prepares a command of this program.
+fn child_command(arguments: &[&str], dir: &Path) -> Result<Command> {
+    output::write(format!("$ {} {}\n", program(), arguments.join(" ")).as_bytes())?;
+    let mut command = Command::new(std::env::current_exe().map_err(spawn_error)?);
+    command
+        .args(arguments)
+        // The user's `CATSTORE_*` variables must not affect the demo.
+        .env_clear()
+        .env(EXIT_WITH_PARENT_ENV, "1")
+        .env("RUST_LOG", "error,audit=off")
+        .current_dir(dir)
+        .stdin(Stdio::null())
+        // Ctrl-C is for the demo, which stops its children itself.
+        .process_group(0);
+    Ok(command)
+}
+
+/// The continuous backup of the demo. Dropping it stops the archiver.
+struct DemoArchiver(Child);
+
+impl DemoArchiver {
+    fn start(nodes: &str, dir: &Path) -> Result<DemoArchiver> {
+        let repository = dir.join("backup");
+        let mut command =
+            child_command(&["backup", "--follow", &repository.to_string_lossy(), "--master", nodes], dir)?;
+        // `catstore status` shows its problems.
+        command.stderr(Stdio::null());
+        spawn(&mut command, &repository.with_extension("out")).map(DemoArchiver)
+    }
+}
+
+impl Drop for DemoArchiver {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
     }
 }
 

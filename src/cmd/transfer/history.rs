@@ -1,7 +1,7 @@
 //! `catstore history`: shows when keys were written, or each change of one key.
 
 use super::restore::parse_moment;
-use super::source::{Source, format_run, quote};
+use super::source::{Source, command_line, describe_omissions, format_id, quote};
 use crate::api::JsonBytes;
 use crate::api::slots::{split_database, stored_key};
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
@@ -9,8 +9,9 @@ use crate::cmd::terminal::output;
 use crate::encoding::text::{self, format_time};
 use crate::error::Result;
 use crate::kv::dump::events::Effect;
-use crate::transfer::repository::chart::{Chart, Counts};
+use crate::transfer::repository::chart::{Chart, Counts, FlushRecord, Peak};
 use crate::transfer::repository::key_history::{self, KeyHistory, Revision};
+use crate::transfer::repository::window::Subject;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::ops::Range;
@@ -63,7 +64,7 @@ impl Args {
         };
         let source = Source::open(self.repository.as_deref(), client.as_ref(), &self.client)?;
         let reader = source.reader(client.as_ref()).without_foreign_cluster()?;
-        let database = self.db.as_deref().map(|text| reader.find_database(text)).transpose()?;
+        let subject = self.db.as_deref().map_or(Ok(Subject::All), |text| reader.find_database(text))?;
         let label = |number: u8| match (&self.db, reader.client) {
             (Some(text), _) => text.clone(),
             (None, Some(client)) => client.cached_view().database_label(number),
@@ -71,14 +72,15 @@ impl Args {
         };
 
         let text = if let Some(name) = self.key.as_deref().map(arg_bytes) {
-            let database = database.unwrap_or(0);
-            let history = key_history::read(reader, &stored_key(database, name), self.from, self.to)?;
+            let database = subject.number().unwrap_or(0);
+            let history =
+                key_history::read(reader, subject, &stored_key(database, name), self.from, self.to)?;
             if self.json {
                 return output::write_json(&key_json(&history));
             }
             self.render_key(&history, name, &label(database))
         } else {
-            let chart = Chart::read(reader, database, self.prefix(), self.from, self.to)?;
+            let chart = Chart::read(reader, subject, self.prefix(), self.from, self.to)?;
             if self.json {
                 return output::write_json(&chart_json(&chart));
             }
@@ -91,13 +93,12 @@ impl Args {
         self.prefix.as_deref().map(arg_bytes).unwrap_or_default()
     }
 
-    /// Returns a command line for the same repository and cluster.
+    fn command_line(&self, subcommand: &str) -> String {
+        command_line(subcommand, self.repository.as_deref(), &self.client)
+    }
+
     fn command(&self, subcommand: &str, database: &str, window: &Range<u64>) -> String {
-        let mut line = format!("catstore {subcommand}");
-        if let Some(path) = &self.repository {
-            line += &format!(" {}", quote(arg_bytes(path.as_os_str())));
-        }
-        line += &self.client.as_options();
+        let line = self.command_line(subcommand);
         format!(
             "{line} --db {database} --from {} --to {}",
             format_time(window.start),
@@ -124,20 +125,27 @@ impl Args {
             out += &text::format_table("CREATED\tCHANGED\tDELETED\tDATABASE\tPREFIX", &[0, 1, 2], rows);
         }
         out.push('\n');
-        for (&(time, database), &keys) in &chart.flushes {
-            let note = if self.prefix().is_empty() { "" } else { "; they are not counted above" };
-            let keys = text::pluralize(keys, "key");
+        let restore = format!("{} --at {}", self.command_line("restore"), format_time(chart.window.start));
+        let database = self.db.as_deref().unwrap_or("DATABASE");
+        out += &describe_omissions(chart.omissions, &format!("{restore} --db {database}"));
+        if chart.unlisted_flushes > 0 {
+            let flushes = chart.unlisted_flushes;
             out += &format!(
-                "{}: a flush removed {keys} of database {}{note}\n",
-                format_time(time),
-                label(database)
+                "{flushes} earlier flushes of the same databases are not listed; use --db and --to\n"
             );
         }
+        for flush in &chart.flushes {
+            out += &self.render_flush(flush, &label(flush.database), chart.precedes_restore);
+        }
 
-        let Some((peak, database)) = chart.peak() else {
+        let Some(Peak { database, window: peak, has_changes, deletions }) = chart.peak() else {
             return out
                 + "no changes or deletions stand out; try --key KEY, --prefix PREFIX or --from '1d ago'\n";
         };
+        // The line of a flush is exact, whereas a period would also revert the writes around it.
+        if chart.flushes.iter().any(|flush| flush.database == database && peak.contains(&flush.time)) {
+            return out;
+        }
         let database = label(database);
         let prefix = if self.prefix().is_empty() {
             String::new()
@@ -153,7 +161,35 @@ impl Args {
         if chart.precedes_restore {
             return out + BEFORE_RESTORE_NOTE;
         }
-        out + &format!("to preview an undo: {}{prefix} --dry-run\n", self.command("undo", &database, &peak))
+        if let Some(window) = deletions {
+            out += &format!(
+                "to undo deletions:  {}{prefix} --only deleted\n",
+                self.command("undo", &database, &window)
+            );
+        }
+        if has_changes {
+            out += &format!("to undo all writes: {}{prefix}\n", self.command("undo", &database, &peak));
+        }
+        out
+    }
+
+    /// Describes a flush or a drop, with the command that reverts it.
+    fn render_flush(&self, flush: &FlushRecord, label: &str, precedes_restore: bool) -> String {
+        let time = format_time(flush.time);
+        let keys = text::pluralize(flush.keys, "key");
+        let restore = format!("{} --at {time} --db {}", self.command_line("restore"), flush.database);
+        if let Some(name) = &flush.dropped_name {
+            return format!(
+                "{time}: a drop removed {keys} of database {name}\n  to get them back: {restore} --into-db {name}\n"
+            );
+        }
+        let note = if self.prefix().is_empty() { "" } else { "; they are not counted above" };
+        let command = if precedes_restore {
+            format!("{restore} --if-absent")
+        } else {
+            format!("{} --flush {}", self.command_line("undo"), format_id(flush.id))
+        };
+        format!("{time}: a flush removed {keys} of database {label}{note}\n  to revert it: {command}\n")
     }
 
     fn render_key(&self, history: &KeyHistory, name: &[u8], database: &str) -> String {
@@ -174,7 +210,7 @@ impl Args {
         for revision in &history.revisions {
             let mut start = format!("{}\t{}", format_time(revision.time), event_name(revision));
             if let Some(id) = revision.undo {
-                start += &format!(" by undo {}", format_run(id));
+                start += &format!(" by undo {}", format_id(id));
             }
             if revision.writes > 1 {
                 start += &format!(" ({} writes)", revision.writes);
@@ -229,7 +265,9 @@ fn event_name(revision: &Revision) -> &'static str {
         None => "flushed",
         Some(Effect::Created) => "created",
         Some(Effect::Changed) => "changed",
+        Some(Effect::Replaced) => "replaced",
         Some(Effect::Deleted) => "deleted",
+        Some(Effect::Emptied) => "emptied",
         Some(Effect::Expired) => "expired",
         Some(Effect::Evicted) => "evicted",
         Some(Effect::FieldsExpired) => "fields expired",
@@ -252,14 +290,23 @@ fn chart_json(chart: &Chart) -> Value {
         object["prefix"] = json!(JsonBytes(prefix.to_vec()));
         object
     });
-    let flush = |(&(time, database), keys): (&(u64, u8), &u64)| json!({"time": format_time(time), "database": database, "keys": keys});
-    let peak = chart.peak().map(|(window, database)| with_window(&window, json!({"database": database})));
+    let flushes = chart.flushes.iter().map(|flush| {
+        json!({
+            "id": format_id(flush.id),
+            "time": format_time(flush.time),
+            "database": flush.database,
+            "keys": flush.keys,
+            "dropped_name": flush.dropped_name,
+        })
+    });
+    let peak = chart.peak().map(|peak| with_window(&peak.window, json!({"database": peak.database})));
     let object = json!({
         "step_ms": chart.step_ms,
         "total": chart.total(),
         "buckets": Value::from_iter(buckets),
         "prefixes": Value::from_iter(prefixes),
-        "flushes": Value::from_iter(chart.flushes.iter().map(flush)),
+        "flushes": Value::from_iter(flushes),
+        "evictions": chart.omissions.evictions,
         "peak": peak,
     });
     with_window(&chart.window, object)
@@ -271,7 +318,7 @@ fn key_json(history: &KeyHistory) -> Value {
             "time": format_time(revision.time),
             "event": event_name(revision),
             "writes": revision.writes,
-            "undo": revision.undo.map(format_run),
+            "undo": revision.undo.map(format_id),
             "details": revision.details,
         })
     });

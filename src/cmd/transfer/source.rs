@@ -1,12 +1,13 @@
 //! The repository that `restore`, `history` and `undo` read, and their temporary directory.
 
 use crate::client::Client;
-use crate::cmd::options::{ClientArgs, read_error};
+use crate::cmd::options::{ClientArgs, arg_bytes, read_error};
 use crate::cmd::terminal::{output, progress, signals};
-use crate::encoding::text::{sanitize, shell_quote};
+use crate::encoding::text::{pluralize, sanitize, shell_quote};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::settings;
 use crate::transfer::repository::archiver;
+use crate::transfer::repository::changes::Omissions;
 use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::window::Reader;
 use std::fs::{self, File, Permissions};
@@ -108,7 +109,28 @@ pub(super) fn quote(bytes: &[u8]) -> String {
     }
 }
 
-/// Formats the ID of an undo.
-pub(super) fn format_run(id: u64) -> String {
+/// Returns the start of a command line for the same repository and cluster.
+pub(super) fn command_line(subcommand: &str, repository: Option<&Path>, client: &ClientArgs) -> String {
+    let repository =
+        repository.map(|path| format!(" {}", quote(arg_bytes(path.as_os_str())))).unwrap_or_default();
+    format!("catstore {subcommand}{repository}{}", client.as_options())
+}
+
+/// Names what an undo leaves out, and what to use instead. `restore` is the start of that command, with the moment.
+pub(super) fn describe_omissions(omissions: Omissions, restore: &str) -> String {
+    let mut text = String::new();
+    if omissions.evictions > 0 {
+        let evictions = pluralize(omissions.evictions, "eviction");
+        text +=
+            &format!("undo does not revert {evictions}; raise the limit, and run: {restore} --if-absent\n");
+    }
+    if omissions.has_library_changes {
+        text += "undo does not revert the changes of libraries; load them again with FUNCTION LOAD, or use `catstore restore`\n";
+    }
+    text
+}
+
+/// Formats the ID of an undo or a flush.
+pub(super) fn format_id(id: u64) -> String {
     format!("{id:016x}")
 }

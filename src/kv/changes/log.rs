@@ -244,7 +244,7 @@ fn decode_change(
     let key = Blob::from(key.to_vec());
     if let Change::Removed { cause, value_type, version } = change {
         let kind = match cause {
-            Removal::Deleted => ChangeKind::Delete,
+            Removal::Deleted | Removal::Emptied => ChangeKind::Delete,
             Removal::Expired => ChangeKind::Expire,
             Removal::Evicted => ChangeKind::Evict,
         };

@@ -8,6 +8,7 @@ use crate::api::{Item, KeyType};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Atomicity, Expected, Precondition, Transaction};
+use crate::kv::model::entry::UndoTag;
 use crate::kv::model::libraries::LibraryOwner;
 use crate::kv::model::{Key, RequestLimits};
 use crate::kv::types::command::Command;
@@ -80,7 +81,7 @@ pub enum LoadStep {
     /// Makes the load fail unless the guard holds for this key, after the preceding steps.
     Require(Blob, Guard),
     /// Logs the ID of the undo that sends the load.
-    TagUndo(u64),
+    TagUndo(UndoTag),
     /// Asks for the encoded catalog of this owner. It must be the only step.
     ReadLibraries(LibraryOwner),
     /// A command other than a fence must be the only step. Its reply is that of the load.
@@ -220,7 +221,7 @@ impl Builder {
             (LoadStep::Require(key, guard), _) => {
                 self.push(UndoCommand::Require(Key::from_stored(key)?, guard))
             }
-            (LoadStep::TagUndo(id), _) => self.push(UndoCommand::Tag(id)),
+            (LoadStep::TagUndo(tag), _) => self.push(UndoCommand::Tag(tag)),
             (LoadStep::Lock(command), _) => self.push(Command::Lock(Box::new(command))),
             (LoadStep::Libraries(update), _) if update.owner.database() < Some(DATABASE_COUNT) => {
                 self.push(FunctionCommand::Update(update));

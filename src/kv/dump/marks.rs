@@ -1,20 +1,57 @@
-//! Remembers which keys a window of the logs has changed, and which of them were touched later. There can be too many for
+//! Remembers which keys a window of the logs has changed, and what has happened to them since. There can be too many for
 //! memory, so they are kept in a temporary directory. Events have versions, so the groups can be read in any order.
 
 use super::events::{Effect, KeyEvent};
-use crate::api::SlotSet;
 use crate::api::slots::{SLOT_COUNT, slot};
+use crate::api::{KeyType, SlotSet};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::Snapshot;
-use crate::kv::model::entry::{Flush, encoding_error};
+use crate::kv::model::entry::{Flush, UndoTag, encoding_error};
 use crate::kv::model::is_staging_key;
+use crate::kv::txn::is_expired;
+use crate::kv::types::export::key_type;
 use crate::store::keys;
 use crate::store::record::decode_meta;
 use crate::store::scratch::ScratchState;
 use crate::store::state::{WriteBatch, try_scan};
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::path::Path;
+
+/// A deletion that may be the ordinary work of an application, such as a finished job or a released lock.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct Doubt {
+    pub cause: DoubtCause,
+    pub key_type: KeyType,
+    /// In Unix milliseconds.
+    pub time: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DoubtCause {
+    Emptied,
+    CreatedInWindow,
+    /// The log has no state between its last write and its deletion.
+    WrittenInSameEntry,
+}
+
+/// What has happened to a key since the window.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Since {
+    /// Whether anyone has written it, including an undo.
+    pub is_written: bool,
+    /// Whether anyone may have set its deadline.
+    pub has_new_deadline: bool,
+    /// Whether a client other than an undo has written or flushed it. The next two also ignore undos.
+    pub is_touched: bool,
+    /// Whether it has been created, or replaced by another key.
+    pub is_recreated: bool,
+    /// Whether it has been removed or replaced, other than by losing its last element.
+    pub is_deleted: bool,
+    /// Whether an undo of this window has put all of it back, and a client has written it afterwards.
+    pub is_repaired: bool,
+}
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 struct Mark {
@@ -27,7 +64,15 @@ struct Mark {
     is_removed: bool,
     /// Whether its last event in the window is an eviction, which leaves nothing of the changes to undo.
     is_evicted: bool,
-    is_touched_later: bool,
+    /// The version of its first creation in the window, if only deletions are selected.
+    created: Option<u64>,
+    doubt: Option<Doubt>,
+    since: Since,
+    /// The versions of the last writes since the window, by a client and by an undo.
+    client_version: u64,
+    undo_version: u64,
+    /// Whether that undo has put the whole key back as it was at the start of the window, or earlier.
+    is_put_back: bool,
 }
 
 impl Mark {
@@ -35,6 +80,31 @@ impl Mark {
         if event.version > self.last_version {
             self.last_version = event.version;
             self.is_removed = event.effect.is_removal();
+        }
+    }
+
+    /// Adds an event after a window that begins at `start`.
+    fn add_later(&mut self, event: KeyEvent<'_>, start: u64) {
+        self.follow(event);
+        let is_new_key = matches!(event.effect, Effect::Created | Effect::Replaced);
+        let is_changed = event.effect == Effect::Changed;
+        self.since.is_written |= event.effect.is_requested();
+        self.since.has_new_deadline |= is_new_key || is_changed && event.may_set_deadline;
+        if let Some(undo) = event.undo {
+            // A deadline comes before the elements of its key, which an interrupted undo may not have reached.
+            let is_whole = !event.is_partial && (is_new_key || is_changed && !event.may_set_deadline);
+            if event.version > self.undo_version {
+                self.undo_version = event.version;
+                self.is_put_back = is_whole && undo.since <= start;
+            }
+            return;
+        }
+        self.since.is_recreated |= is_new_key;
+        self.since.is_deleted |=
+            event.effect == Effect::Replaced || event.effect.is_removal() && event.effect != Effect::Emptied;
+        if event.effect.is_requested() {
+            self.since.is_touched = true;
+            self.client_version = self.client_version.max(event.version);
         }
     }
 
@@ -65,6 +135,10 @@ impl Flushes {
 /// All events of the window must be added before any later one. Methods fail only if the temporary files do.
 pub struct Marks {
     rows: ScratchState,
+    /// When the window begins, in Unix milliseconds.
+    start: u64,
+    /// A hash of the key and the name of each element that an undo of this window has written.
+    undone_elements: HashSet<u128>,
     flushes: Flushes,
     later_flushes: Flushes,
     /// The number of changed keys in each slot.
@@ -72,10 +146,12 @@ pub struct Marks {
 }
 
 impl Marks {
-    pub fn new(dir: &Path) -> Result<Marks> {
+    pub fn new(dir: &Path, start: u64) -> Result<Marks> {
         let rows = ScratchState::create(dir)?;
         Ok(Marks {
             rows,
+            start,
+            undone_elements: HashSet::new(),
             flushes: Flushes::new(),
             later_flushes: Flushes::new(),
             counts: vec![0; SLOT_COUNT.into()],
@@ -126,17 +202,55 @@ impl Marks {
         if !self.has_flush(slots) {
             return Ok(());
         }
+        for_each_key(before, slots, |key, _| {
+            if self.flushes.last(slot(key)) > 0 && selects(key) && self.get(key)?.is_none() {
+                self.counts[usize::from(slot(key))] += 1;
+                self.put(key, Mark { is_changed: true, ..Mark::default() })?;
+            }
+            Ok(())
+        })
+    }
+
+    /// Notes that the window has created a key. All creations must be added before any deletion.
+    pub fn add_creation(&mut self, event: KeyEvent<'_>) -> Result<()> {
+        let mark = self.get(event.key)?.unwrap_or_default();
+        if mark.created.is_some_and(|first| first < event.version) {
+            return Ok(());
+        }
+        self.put(event.key, Mark { created: Some(event.version), ..mark })
+    }
+
+    /// Adds the deletion of `key` at `version`. Returns whether it can be
+    /// reverted, in which case the window of this key ends here. That holds for one deletion of a key at most, because any further
+    /// one follows a creation.
+    pub fn add_deletion(&mut self, key: &[u8], version: u64, deletion: Deletion) -> Result<bool> {
+        let mark = self.get(key)?.unwrap_or_default();
+        let is_new = mark.created.is_some_and(|created| created < version);
+        let Some(cause) = deletion.doubt.or(is_new.then_some(DoubtCause::CreatedInWindow)) else {
+            let deleted = Mark { is_changed: true, version, last_version: version, is_removed: true, ..mark };
+            return self.put(key, deleted).map(|()| true);
+        };
+        // A busy queue is emptied all the time, which must not hide the moment when it was deleted.
+        if mark.doubt.is_none_or(|known| known.cause == DoubtCause::Emptied && cause != known.cause) {
+            let doubt = Doubt { cause, key_type: deletion.key_type, time: deletion.time };
+            self.put(key, Mark { doubt: Some(doubt), ..mark })?;
+        }
+        Ok(false)
+    }
+
+    /// Visits the keys that have only doubtful deletions.
+    pub fn for_each_doubt(&self, mut visit: impl FnMut(&[u8], Doubt) -> Result<()>) -> Result<()> {
+        self.scan(|key, mark| match mark.doubt {
+            Some(doubt) if !mark.is_changed => visit(key, doubt),
+            _ => Ok(()),
+        })
+    }
+
+    fn scan(&self, mut visit: impl FnMut(&[u8], Mark) -> Result<()>) -> Result<()> {
         try_scan(
-            |visit| before.view.scan(keys::RECORDS.0, keys::RECORDS.1, visit),
-            |row, record| {
-                let key = keys::record_key(row).unwrap_or_default();
-                let is_flushed = slots.contains(slot(key))
-                    && self.flushes.last(slot(key)) > 0
-                    && !before.published.control.is_dead(key, &decode_meta(record)?.0);
-                if is_flushed && selects(key) && !is_staging_key(key) && self.get(key)?.is_none() {
-                    self.counts[usize::from(slot(key))] += 1;
-                    self.put(key, Mark { is_changed: true, ..Mark::default() })?;
-                }
+            |visit| self.rows.state().scan(keys::RECORDS.0, keys::RECORDS.1, visit),
+            |row, mark| {
+                visit(keys::record_key(row).unwrap_or_default(), Mark::decode(mark)?)?;
                 Ok(ControlFlow::Continue(()))
             },
         )
@@ -154,17 +268,9 @@ impl Marks {
 
     /// Visits the changed keys of `slots` in byte order, except those that the window has left evicted.
     pub fn for_each(&self, slots: &SlotSet, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
-        try_scan(
-            |visit| self.rows.state().scan(keys::RECORDS.0, keys::RECORDS.1, visit),
-            |row, mark| {
-                let key = keys::record_key(row).unwrap_or_default();
-                let mark = Mark::decode(mark)?;
-                if slots.contains(slot(key)) && mark.is_changed && !mark.is_evicted {
-                    visit(key)?;
-                }
-                Ok(ControlFlow::Continue(()))
-            },
-        )
+        self.scan(|key, mark| {
+            if slots.contains(slot(key)) && mark.is_changed && !mark.is_evicted { visit(key) } else { Ok(()) }
+        })
     }
 
     /// Returns whether the window includes `event`, or a later one of its key.
@@ -172,14 +278,13 @@ impl Marks {
         Ok(self.get(event.key)?.is_some_and(|mark| mark.version >= event.version))
     }
 
-    /// Adds an event after the window. The writes of an undo do not touch a key, so that it can be reverted and run again.
+    /// Adds an event that may be after the window of its key.
     pub fn add_later(&mut self, event: KeyEvent<'_>) -> Result<()> {
         let Some(mut mark) = self.get(event.key)? else { return Ok(()) };
-        if mark.is_touched_later || event.version <= mark.version {
+        if !mark.is_changed || event.version <= mark.version {
             return Ok(());
         }
-        mark.is_touched_later = event.effect.is_requested() && event.undo.is_none();
-        mark.follow(event);
+        mark.add_later(event, self.start);
         self.put(event.key, mark)
     }
 
@@ -187,36 +292,69 @@ impl Marks {
         self.later_flushes.add(flush);
     }
 
-    /// Returns whether a client has written or flushed a changed key after the window.
-    pub fn is_touched_later(&self, key: &[u8]) -> Result<bool> {
+    /// Notes that `undo` has written an element. An undo of a later window may have reverted one of this window.
+    pub fn add_undone_element(&mut self, undo: UndoTag, key: &[u8], name: &[u8]) {
+        if undo.since <= self.start {
+            self.undone_elements.insert(element_hash(key, name));
+        } else {
+            self.undone_elements.remove(&element_hash(key, name));
+        }
+    }
+
+    /// Returns whether an undo of this window has written an element already.
+    pub fn is_undone(&self, key: &[u8], name: &[u8]) -> bool {
+        !self.undone_elements.is_empty() && self.undone_elements.contains(&element_hash(key, name))
+    }
+
+    pub fn since(&self, key: &[u8]) -> Result<Since> {
         let mark = self.get(key)?.unwrap_or_default();
+        let mut since = mark.since;
+        since.is_repaired = mark.is_put_back && mark.client_version > mark.undo_version;
+
+        // A flush does not name its keys.
+        let flush = self.later_flushes.last(slot(key));
         let was_present = !mark.is_removed && self.flushes.last(slot(key)) <= mark.last_version;
-        Ok(mark.is_touched_later || was_present && self.later_flushes.last(slot(key)) > mark.last_version)
+        since.is_touched |= was_present && flush > mark.last_version;
+        since.is_deleted |= since.is_touched && flush > mark.version;
+        Ok(since)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// What the entry of a deletion says about it.
+#[derive(Debug, Clone, Copy)]
+pub struct Deletion {
+    pub key_type: KeyType,
+    /// In Unix milliseconds.
+    pub time: u64,
+    pub doubt: Option<DoubtCause>,
+}
 
-    #[test]
-    fn eviction_does_not_turn_a_change_into_a_deletion() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut marks = Marks::new(dir.path()).unwrap();
-        for (key, effect, version) in [
-            ("evicted", Effect::Changed, 1),
-            ("evicted", Effect::Evicted, 2),
-            ("refilled", Effect::Created, 4),
-            ("refilled", Effect::Evicted, 3),
-        ] {
-            marks.add(KeyEvent { key: key.as_bytes(), effect, version, undo: None }).unwrap();
-        }
-        let mut visited = Vec::new();
-        let visit = |key: &[u8]| {
-            visited.push(key.to_vec());
-            Ok(())
-        };
-        marks.for_each(&SlotSet::all(), visit).unwrap();
-        assert_eq!(visited, [b"refilled".to_vec()]);
-    }
+/// Visits the keys that `snapshot` has in `slots`, in byte order.
+pub fn for_each_key(
+    snapshot: &Snapshot,
+    slots: &SlotSet,
+    mut visit: impl FnMut(&[u8], KeyType) -> Result<()>,
+) -> Result<()> {
+    let published = &snapshot.published;
+    try_scan(
+        |visit| snapshot.view.scan(keys::RECORDS.0, keys::RECORDS.1, visit),
+        |row, record| {
+            let key = keys::record_key(row).unwrap_or_default();
+            let (meta, _) = decode_meta(record)?;
+            let is_hidden =
+                published.control.is_dead(key, &meta) || is_expired(&meta, published.counters.clock);
+            if slots.contains(slot(key)) && !is_hidden && !is_staging_key(key) {
+                visit(key, key_type(meta.value_type))?;
+            }
+            Ok(ControlFlow::Continue(()))
+        },
+    )
+}
+
+fn element_hash(key: &[u8], name: &[u8]) -> u128 {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&key.len().to_ne_bytes()).update(key).update(name);
+    let mut hash = [0; 16];
+    hasher.finalize_xof().fill(&mut hash);
+    u128::from_ne_bytes(hash)
 }

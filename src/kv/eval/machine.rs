@@ -213,6 +213,7 @@ impl StateMachine for Keyspace {
                     | Instruction::Handover { .. }
                     | Instruction::Adopted
                     | Instruction::Flush(_)
+                    | Instruction::LibrariesChanged(_)
                     | Instruction::Notify(_)
                     | Instruction::Origin(_)
                     | Instruction::Undo(_)

@@ -26,10 +26,13 @@ pub enum Change {
     Set,
     Delete,
     Expired,
+    /// The deadline was set or removed. The transaction may also have changed the value.
     TtlChanged,
     RenamedFrom,
-    RenamedTo,
-    CopiedTo,
+    /// Another key has taken its place: by `RENAME` or `COPY`, or by a deletion and a creation in one transaction.
+    Replaced,
+    /// A collection has lost its last element.
+    Emptied,
     /// The logged form of a removal. It carries the metadata, because a deleted record has no header.
     Removed {
         cause: Removal,
@@ -65,7 +68,11 @@ impl Change {
     pub fn after(self, earlier: Change) -> Change {
         match (earlier, self) {
             (Change::Created | Change::CreatedByLink { .. }, _) => self.as_creation(),
-            (Change::Removed { cause: Removal::Deleted, .. }, Change::Created) => Change::Set,
+            (Change::Removed { cause: Removal::Deleted, .. }, Change::Created) => Change::Replaced,
+            (Change::Removed { cause: Removal::Emptied, .. }, Change::Created) => Change::TtlChanged,
+            (Change::Replaced, Change::Set | Change::TtlChanged) | (Change::TtlChanged, Change::Set) => {
+                earlier
+            }
             (Change::Removed { cause: Removal::Deleted, .. }, Change::CreatedByLink { size }) => {
                 Change::Linked { size }
             }
@@ -80,6 +87,15 @@ pub enum Removal {
     Deleted,
     Expired,
     Evicted,
+    Emptied,
+}
+
+/// Marks the transactions of an undo.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoTag {
+    pub id: u64,
+    /// The start of the window that it reverts, in Unix milliseconds.
+    pub since: u64,
 }
 
 /// An effect other than a row change.
@@ -105,12 +121,14 @@ pub enum Instruction {
     Origin(NonZeroU64),
     /// Precedes `Acquired` and `Released`, and tells watchers which slots have `moved`, and which are `owned` afterwards.
     Handover { moved: SlotSet, owned: SlotSet },
-    /// The transaction belongs to the undo with this ID, and shares its entry with no other client.
-    Undo(u64),
+    /// The transaction belongs to this undo, and shares its entry with no other client.
+    Undo(UndoTag),
     /// The transaction of an undo writes this element, rather than the whole key.
     UndoneElement { key: Blob, name: Blob },
     /// Tells watchers and backups that keys have been removed without an event for each.
     Flush(Box<Flush>),
+    /// A client has changed the libraries of this database, or else those of the cluster.
+    LibrariesChanged(Option<u8>),
 }
 
 /// A group has removed all of its keys in some databases at once.

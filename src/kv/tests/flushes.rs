@@ -69,11 +69,17 @@ fn flush_looks_like_deleting_every_key() {
         let actual = flushing.multi(commands[0].clone()).unwrap();
         let expected = deleting.multi(commands[1].clone()).unwrap();
         for ((command, actual), expected) in commands[0].iter().zip(actual).zip(expected) {
-            // These replies have versions.
-            if !matches!(command, Command::Keyspace(_))
-                && !matches!(expected, Reply::Value(_) | Reply::Streamed(_) | Reply::ConditionFailed { .. })
-            {
-                assert_eq!(actual, expected, "round {round} of seed {first}: {command:?}");
+            let context = format!("round {round} of seed {first}: {command:?}");
+            // The two groups use different versions.
+            match (actual, expected) {
+                _ if matches!(command, Command::Keyspace(_)) => {}
+                (Reply::Stored { created: actual, .. }, Reply::Stored { created: expected, .. }) => {
+                    assert_eq!(actual, expected, "{context}")
+                }
+                (Reply::Value(_), Reply::Value(_))
+                | (Reply::Streamed(_), Reply::Streamed(_))
+                | (Reply::ConditionFailed { .. }, Reply::ConditionFailed { .. }) => {}
+                (actual, expected) => assert_eq!(actual, expected, "{context}"),
             }
         }
 

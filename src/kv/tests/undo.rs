@@ -16,7 +16,11 @@ fn state_after(group: &mut Group, commands: &str) -> Option<KeyState> {
 
 fn guarded_write(guard: &Guard) -> Transaction {
     let require = UndoCommand::Require(key("k"), guard.clone());
-    Transaction::atomic([require.into(), set("other", "1"), UndoCommand::Tag(7).into()])
+    Transaction::atomic([
+        require.into(),
+        set("other", "1"),
+        UndoCommand::Tag(entry::UndoTag { id: 7, since: 0 }).into(),
+    ])
 }
 
 fn holds(group: &mut Group, guard: &Guard) -> bool {

@@ -711,9 +711,11 @@ impl<'a> Txn<'a> {
 
     /// Runs `action`, which only moves data, so that it is not rejected if the disk is nearly full.
     pub fn without_growth<T>(&mut self, action: impl FnOnce(&mut Self) -> T) -> T {
-        let before = (self.grows, self.is_refused_when_full);
+        let grows = self.grows;
+        let is_refused_when_full = self.is_refused_when_full;
         let result = action(self);
-        (self.grows, self.is_refused_when_full) = before;
+        self.grows = grows;
+        self.is_refused_when_full = is_refused_when_full;
         result
     }
 

@@ -376,6 +376,15 @@ impl Overlay {
         self.rows_since(self.committed)
     }
 
+    /// Returns the rows that the batch has written before the current transaction.
+    pub fn rows_of_earlier_transactions(&self) -> impl Iterator<Item = &[u8]> {
+        let earlier = self.writes[..self.committed.writes].iter();
+        earlier.filter_map(|write| match entry::items(&self.payload[write.item.clone()]).next() {
+            Some(Ok(EntryItem::Write { row, .. })) => Some(row),
+            _ => None,
+        })
+    }
+
     pub fn savepoint(&self) -> Savepoint {
         Savepoint {
             payload: self.payload.len(),

@@ -447,7 +447,7 @@ impl Txn<'_> {
             self.budget.charge_work(source.size())?;
         }
         self.require_disk_space();
-        self.duplicate(source, destination, Change::CopiedTo)
+        self.duplicate(source, destination, Change::Replaced)
     }
 
     /// Moves an existing key to a different one.
@@ -460,10 +460,10 @@ impl Txn<'_> {
             {
                 self.check_lock(source.key)?;
                 self.remove_record(source.key, &meta, Some(Change::RenamedFrom))?;
-                self.replace(destination, meta, body, Change::RenamedTo).map(drop)
+                self.replace(destination, meta, body, Change::Replaced).map(drop)
             }
             _ => {
-                self.duplicate(source, destination, Change::RenamedTo).map_err(|failure| match failure {
+                self.duplicate(source, destination, Change::Replaced).map_err(|failure| match failure {
                     Failure::Abort(error) if error.code() == ErrorCode::RequestTooLarge => Failure::Abort(
                         error.hint("RENAME copies nothing if the keys share a {hash tag}, or are in databases 1 to 254"),
                     ),
@@ -516,7 +516,7 @@ impl Txn<'_> {
         self.release_parts(key, stored)?;
         if change == Change::Expired {
             self.record_expiry(key, &stored.meta)?;
-        } else if change == Change::Delete {
+        } else if matches!(change, Change::Delete | Change::Emptied) {
             self.notify(NotifyFlags::GENERIC, "del", key)?;
         } else if change == Change::Evicted {
             self.count_for_database(split_database(key).0, KeyCount { evicted: 1, ..KeyCount::default() });
@@ -548,6 +548,7 @@ impl Txn<'_> {
         let cause = change.map(|change| match change {
             Change::Expired => Removal::Expired,
             Change::Evicted => Removal::Evicted,
+            Change::Emptied => Removal::Emptied,
             _ => Removal::Deleted,
         });
         let change = cause.map(|cause| Change::Removed { cause, value_type, version });

@@ -6,6 +6,7 @@ use crate::api::SlotSet;
 use crate::api::slots::database_slot;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome};
+use crate::kv::model::entry::Instruction;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::libraries::{
     Catalog, FUNCTION_FLAGS, FunctionInfo, Library, LibraryOwner, MAX_CATALOG_BYTES, MAX_FUNCTIONS, Stamp,
@@ -302,6 +303,7 @@ impl Update {
             // The time makes this version win over those that a forced promotion of this group has lost.
             catalog.version = txn.wall_clock().max(old.version + 1);
             txn.put_catalog(self.owner, &catalog)?;
+            txn.push_instruction(Instruction::LibrariesChanged(self.owner.database()));
         }
         Ok(reply)
     }

@@ -8,7 +8,7 @@ use super::{hash, sorted_set};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::entry::{Instruction, encoding_error};
+use crate::kv::model::entry::{Instruction, UndoTag, encoding_error};
 use crate::kv::model::{Failure, Key, Keys, Reply, malformed};
 use crate::kv::txn::collection::dictionary::Dictionary;
 use crate::kv::txn::strings::blocks::visible_meta;
@@ -88,6 +88,8 @@ pub enum Guard {
         name: Blob,
         state: Option<ElementState>,
     },
+    /// The key exists, has this type, and has none of these elements.
+    Lacks(KeyType, Vec<Blob>),
 }
 
 impl Guard {
@@ -109,6 +111,14 @@ impl Guard {
             Guard::Deadline(deadline) => entry.exists() && deadline_of(txn, &entry) == *deadline,
             Guard::Element { key_type, name, state } => {
                 type_of(&entry) == Some(*key_type) && element_state(txn, key, name)? == *state
+            }
+            Guard::Lacks(key_type, names) => {
+                for name in names {
+                    if element_state(txn, key, name)?.is_some() {
+                        return Ok(false);
+                    }
+                }
+                type_of(&entry) == Some(*key_type)
             }
         })
     }
@@ -147,8 +157,8 @@ pub enum UndoCommand {
     Inspect(Vec<(Key, Question)>),
     /// Fails the transaction with [`ErrorCode::ConditionFailed`] unless the guard holds. Replies `OK`.
     Require(Key, Guard),
-    /// Logs that the transaction belongs to the undo with this ID. Replies `OK`.
-    Tag(u64),
+    /// Logs that the transaction belongs to this undo. Replies `OK`.
+    Tag(UndoTag),
 }
 
 impl UndoCommand {
@@ -179,7 +189,7 @@ impl UndoCommand {
                     txn.record_undone_element(key, name)?;
                 }
             }
-            Self::Tag(id) => txn.push_instruction(Instruction::Undo(*id)),
+            Self::Tag(tag) => txn.push_instruction(Instruction::Undo(*tag)),
         }
         Ok(Reply::Ok)
     }

@@ -1,8 +1,8 @@
-//! What an undo needs from a repository: each key that a window has changed, its states before and after, and whether anything
-//! has touched it since.
+//! What an undo needs from a repository: each key that a window has changed, its states before and after, and what has happened
+//! to it since.
 //!
-//! The entries of the window name the keys. The database is then replayed in the group that had a key at the start of the
-//! window, and in the one that had it at the end. At most two groups are open at a time.
+//! The entries of the window name the keys. For a whole period, the database is then replayed in the group that had a key at the start,
+//! and in the one that had it at the end. At most two groups are open at a time. For deletions, each group is replayed up to each of them.
 
 use super::catalog::{Catalog, Cut, LATEST};
 use super::log_reader::{LogReader, Read};
@@ -10,7 +10,7 @@ use super::playback::Playback;
 use super::route::scratch_error;
 use super::window::{Reader, Selection, Stretch, check_order, is_same_log};
 use crate::api::slots::database_slots;
-use crate::api::{ClusterView, SlotSet, find_database};
+use crate::api::{ClusterView, KeyType, SlotSet, find_database};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -18,17 +18,19 @@ use crate::encoding::codec::Blob;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Snapshot;
-use crate::kv::dump::events::{Event, EventReader};
-use crate::kv::dump::marks::Marks;
+use crate::kv::dump::events::{Effect, Event, EventReader};
+use crate::kv::dump::marks::{Deletion, Doubt, DoubtCause, Marks, Since, for_each_key};
+use crate::kv::{Flush, UndoTag};
 use crate::system::random_u64;
 use indicatif::ProgressStyle;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
-/// The ID of an undo consists of an archived moment before its first write, its database, and random bits.
-const RUN_TIME_SHIFT: u32 = 20;
-const RUN_DATABASE_SHIFT: u32 = 12;
+/// An ID consists of a time, a database and 12 further bits. An undo has an archived moment before its first write, and random
+/// bits. A flush has the time of its entry, and the end of its version.
+const ID_TIME_SHIFT: u32 = 20;
+const ID_DATABASE_SHIFT: u32 = 12;
 /// How long a group may be unavailable while its log is followed, and how often it is asked meanwhile.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const LIVE_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -40,13 +42,38 @@ const FULL_PAGE_BYTES: usize = 1 << 20;
 pub enum Window {
     /// Those with `from <= time < to`, in Unix milliseconds.
     Period { from: u64, to: u64 },
+    /// The deletions and flushes among those.
+    Deletions { from: u64, to: u64 },
+    /// The flush with this ID.
+    Flush(u64),
     /// Those of the undo with this ID.
     Run(u64),
 }
 
-/// Returns the database of the undo with this ID.
-pub fn database_of_run(id: u64) -> u8 {
-    (id >> RUN_DATABASE_SHIFT) as u8
+impl Window {
+    /// Returns when it begins, in Unix milliseconds.
+    pub fn start(self) -> u64 {
+        match self {
+            Window::Period { from, .. } | Window::Deletions { from, .. } => from,
+            Window::Flush(id) | Window::Run(id) => id >> ID_TIME_SHIFT,
+        }
+    }
+}
+
+pub(super) fn make_id(time: u64, database: u8, rest: u64) -> u64 {
+    (time << ID_TIME_SHIFT) | (u64::from(database) << ID_DATABASE_SHIFT) | (rest % (1 << ID_DATABASE_SHIFT))
+}
+
+/// Returns the database of the undo or the flush with this ID.
+pub fn database_of_id(id: u64) -> u8 {
+    (id >> ID_DATABASE_SHIFT) as u8
+}
+
+/// What has happened in a window that no undo reverts.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Omissions {
+    pub evictions: u64,
+    pub has_library_changes: bool,
 }
 
 /// A key that a client has written. It may be equal in both snapshots, or absent from both.
@@ -54,34 +81,48 @@ pub struct Changed<'a> {
     /// In its stored form.
     pub key: &'a [u8],
     pub before: &'a Snapshot,
-    pub after: &'a Snapshot,
+    pub after: After<'a>,
     /// The names of the elements, if an undo has written single ones.
     pub elements: Option<&'a [Blob]>,
 }
 
-type Visitor<'a> = dyn FnMut(Changed<'_>) -> Result<()> + 'a;
+#[derive(Clone, Copy)]
+pub enum After<'a> {
+    AsIn(&'a Snapshot),
+    /// The key was deleted at this time, in Unix milliseconds.
+    DeletedAt(u64),
+}
 
-/// Visits each selected key once for a period, or once for each transaction of a run that has written it.
+/// Receives what a window has done.
+pub trait Visitor {
+    fn add_change(&mut self, changed: Changed<'_>) -> Result<()>;
+    /// Receives a key whose deletion is not reverted, but reported.
+    fn add_doubt(&mut self, key: &[u8], doubt: Doubt) -> Result<()>;
+}
+
+/// Visits each selected key once, or once for each transaction of a run that has written it.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::Conflict`] if the window is not archived without a gap, or belongs to another cluster or to a database that has
-/// been dropped. [`ErrorCode::NotFound`] for an unknown run, and [`ErrorCode::Corrupt`] if an object is damaged.
+/// been dropped. [`ErrorCode::NotFound`] for an unknown ID, and [`ErrorCode::Corrupt`] if an object is damaged.
 pub fn for_each_change<'a>(
     reader: Reader<'a>,
     selection: &Selection,
     window: Window,
-    visit: &mut Visitor<'_>,
+    visit: &mut dyn Visitor,
 ) -> Result<Later<'a>> {
     let slots = database_slots(selection.database);
+    let start = window.start();
     let (catalog, period) = match window {
-        Window::Period { from, to } => {
+        Window::Flush(_) => (reader.catalog(Some(start + 1), &slots)?, start..start + 1),
+        Window::Period { from, to } | Window::Deletions { from, to } => {
             check_order(&(from..to))?;
             (reader.catalog(Some(to), &slots)?, from..to)
         }
-        Window::Run(id) => {
+        Window::Run(_) => {
             let catalog = reader.catalog(Some(wall_clock_ms()), &slots)?;
-            let period = id >> RUN_TIME_SHIFT..archived_until(&catalog, &slots);
+            let period = start..archived_until(&catalog, &slots);
             (catalog, period)
         }
     };
@@ -89,10 +130,10 @@ pub fn for_each_change<'a>(
     if let Some(view) = &view {
         check_cluster(reader, &catalog, view)?;
     }
-    if matches!(window, Window::Run(_))
+    if matches!(window, Window::Run(_) | Window::Flush(_))
         && !catalog.periods(&slots).iter().any(|known| known.contains(&period.start))
     {
-        return Err(unknown_run(reader));
+        return Err(unknown_id(reader, window));
     }
     reader.check(&catalog, &period, &slots)?;
 
@@ -111,9 +152,10 @@ pub fn for_each_change<'a>(
         reader,
         selection: selection.clone(),
         window,
-        start: period.start,
+        omissions: Omissions::default(),
+        own_run: None,
         generation: saved.generations.get(&selection.database).copied().unwrap_or(0),
-        marks: Marks::new(reader.scratch).map_err(scratch_error)?,
+        marks: Marks::new(reader.scratch, start).map_err(scratch_error)?,
         archived_until: period.end,
         owners: BTreeSet::new(),
         cursors: BTreeMap::new(),
@@ -122,15 +164,28 @@ pub fn for_each_change<'a>(
     if let Some(view) = &view {
         later.check_database(view)?;
     }
-    let mut search = Search { reader, catalog: &catalog, selection, slots: &slots, marks: &mut later.marks };
+    let mut search = Search {
+        reader,
+        catalog: &catalog,
+        selection,
+        slots: &slots,
+        marks: &mut later.marks,
+        omissions: &mut later.omissions,
+    };
     match window {
         Window::Period { .. } => search.visit_period(&period, visit)?,
-        Window::Run(id) => search.visit_run(id, period.start, visit)?,
+        Window::Deletions { .. } => search.visit_deletions(&period, visit)?,
+        Window::Flush(id) => {
+            if !search.visit_flush(id, &period, visit)? {
+                return Err(unknown_id(reader, window));
+            }
+        }
+        Window::Run(id) => search.visit_run(id, start, visit)?,
     }
     later.read_archive(&catalog)?;
     later.catch_up()?;
     if matches!(window, Window::Run(_)) && later.marks.count(&slots) == 0 {
-        return Err(unknown_run(reader));
+        return Err(unknown_id(reader, window));
     }
     Ok(later)
 }
@@ -152,9 +207,72 @@ fn check_cluster(reader: Reader<'_>, catalog: &Catalog, view: &ClusterView) -> R
         .hint("check --master, or use `catstore restore` to copy keys between clusters"))
 }
 
-fn unknown_run(reader: Reader<'_>) -> Error {
-    Error::new(ErrorCode::NotFound, format!("{} has no writes of an undo with this ID", reader.objects.name))
-        .hint("check the ID; `catstore history --key KEY` shows which undo has written a key")
+fn unknown_id(reader: Reader<'_>, window: Window) -> Error {
+    let (what, hint) = match window {
+        Window::Flush(_) => ("flush", "check the ID; `catstore history` lists the flushes"),
+        _ => (
+            "writes of an undo",
+            "check the ID; `catstore history --key KEY` shows which undo has written a key",
+        ),
+    };
+    Error::new(ErrorCode::NotFound, format!("{} has no {what} with this ID", reader.objects.name)).hint(hint)
+}
+
+impl Omissions {
+    fn add(&mut self, event: &Event<'_>, selection: &Selection) {
+        match event {
+            Event::Key(event) if event.effect == Effect::Evicted && selection.contains(event.key) => {
+                self.evictions += 1
+            }
+            Event::LibrariesChanged(owner) => {
+                self.has_library_changes |= owner.unwrap_or(0) == selection.database
+            }
+            _ => {}
+        }
+    }
+}
+
+/// The deletions since the last commit.
+#[derive(Default)]
+struct PendingDeletions {
+    /// The selected keys that have been written.
+    written: HashSet<Vec<u8>>,
+    keys: Vec<DeletedKey>,
+    flushes: Vec<Flush>,
+}
+
+struct DeletedKey {
+    key: Vec<u8>,
+    key_type: KeyType,
+    version: u64,
+    doubt: Option<DoubtCause>,
+}
+
+impl PendingDeletions {
+    fn add(&mut self, event: Event<'_>, selection: &Selection) {
+        match event {
+            Event::Key(event) if event.effect.is_requested() && selection.contains(event.key) => {
+                let is_first_write = self.written.insert(event.key.to_vec());
+                let doubt = match event.effect {
+                    Effect::Emptied => Some(DoubtCause::Emptied),
+                    Effect::Deleted => (!is_first_write).then_some(DoubtCause::WrittenInSameEntry),
+                    _ => return,
+                };
+                self.keys.push(DeletedKey {
+                    key: event.key.to_vec(),
+                    key_type: event.key_type,
+                    version: event.version,
+                    doubt,
+                });
+            }
+            Event::Flush(flush)
+                if flush.counts.iter().any(|(database, _)| *database == selection.database) =>
+            {
+                self.flushes.push(flush);
+            }
+            _ => {}
+        }
+    }
 }
 
 /// The search for the changes of a window.
@@ -164,20 +282,22 @@ struct Search<'a> {
     selection: &'a Selection,
     slots: &'a SlotSet,
     marks: &'a mut Marks,
+    omissions: &'a mut Omissions,
 }
 
 impl Search<'_> {
-    fn visit_period(&mut self, period: &Range<u64>, visit: &mut Visitor<'_>) -> Result<()> {
+    fn visit_period(&mut self, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<()> {
         let Search { reader, catalog, selection, slots, .. } = *self;
         let stretches = reader.stretches(catalog, period, slots)?;
         for stretch in &stretches {
             reader.read_events(stretch, &mut |_, event| {
+                self.omissions.add(&event, selection);
                 match event {
                     Event::Key(event) if selection.contains(event.key) => {
                         self.marks.add(event).map_err(scratch_error)?
                     }
                     Event::Flush(flush) => self.marks.add_flush(&flush),
-                    Event::Key(_) | Event::UndoneElement { .. } | Event::Commit(_) => {}
+                    _ => {}
                 }
                 Ok(())
             })?;
@@ -222,7 +342,7 @@ impl Search<'_> {
         slots: &SlotSet,
         before: &Snapshot,
         after: &Snapshot,
-        visit: &mut Visitor<'_>,
+        visit: &mut dyn Visitor,
     ) -> Result<()> {
         // A key can have any size, so even a few of them get a bar.
         let style = ProgressStyle::with_template("{prefix}: [{bar:30}] {pos} of {len} keys, {eta} left");
@@ -231,11 +351,123 @@ impl Search<'_> {
         bar.set_length(self.marks.count(slots));
         self.marks.for_each(slots, |key| {
             bar.inc(1);
-            visit(Changed { key, before, after, elements: None })
+            visit.add_change(Changed { key, before, after: After::AsIn(after), elements: None })
         })
     }
 
-    fn visit_run(&mut self, id: u64, start: u64, visit: &mut Visitor<'_>) -> Result<()> {
+    fn visit_deletions(&mut self, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<()> {
+        let Search { reader, catalog, selection, slots, .. } = *self;
+        // A key may have been created in one group, and deleted in another.
+        let mut stretches = Vec::new();
+        for stretch in reader.stretches(catalog, period, slots)? {
+            let mut has_deletions = false;
+            reader.read_events(&stretch, &mut |_, event| {
+                self.omissions.add(&event, selection);
+                match event {
+                    Event::Key(event) if selection.contains(event.key) => {
+                        has_deletions |= event.effect.is_deletion();
+                        if event.effect == Effect::Created {
+                            self.marks.add_creation(event).map_err(scratch_error)?;
+                        }
+                    }
+                    Event::Flush(flush) => has_deletions |= flush.emptied_slots().overlaps(slots),
+                    _ => {}
+                }
+                Ok(())
+            })?;
+            stretches.extend(has_deletions.then_some(stretch));
+        }
+        for stretch in &stretches {
+            self.replay_deletions(stretch, None, visit)?;
+        }
+        self.marks.for_each_doubt(|key, doubt| visit.add_doubt(key, doubt))
+    }
+
+    /// Returns whether the flush with this ID exists.
+    fn visit_flush(&mut self, id: u64, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<bool> {
+        let Search { reader, catalog, selection, slots, .. } = *self;
+        for stretch in reader.stretches(catalog, period, slots)? {
+            let mut found = None;
+            reader.read_events(&stretch, &mut |_, event| {
+                if let Event::Flush(flush) = event
+                    && flush.emptied_slots().overlaps(slots)
+                    && make_id(period.start, selection.database, flush.version) == id
+                {
+                    found = Some(flush.version);
+                }
+                Ok(())
+            })?;
+            if found.is_some() {
+                return self.replay_deletions(&stretch, found, visit).map(|()| true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Visits the state before each deletion in `stretch`, or only that before the flush with this version.
+    fn replay_deletions(
+        &mut self,
+        stretch: &Stretch<'_>,
+        only_flush: Option<u64>,
+        visit: &mut dyn Visitor,
+    ) -> Result<()> {
+        let Search { reader, catalog, selection, .. } = *self;
+        let mut playback = Playback::before(reader, catalog, stretch, selection.database)?;
+        let mut events = EventReader::default();
+        let mut pending = PendingDeletions::default();
+        reader.read_entries(stretch, "replaying", &mut |_, payload| {
+            let mut committed_at = None;
+            events.read(payload, &mut |event| {
+                match event {
+                    Event::Commit(time) => committed_at = Some(time),
+                    event => pending.add(event, selection),
+                }
+                Ok(())
+            })?;
+            let Some(time) = committed_at else { return playback.apply(payload) };
+            let mut deletions = std::mem::take(&mut pending);
+            if let Some(version) = only_flush {
+                deletions.keys.clear();
+                deletions.flushes.retain(|flush| flush.version == version);
+            }
+            if deletions.keys.is_empty() && deletions.flushes.is_empty() {
+                return playback.apply(payload);
+            }
+            let [before, _] = playback.step(payload)?;
+            self.add_deletions(deletions, &before, time, visit)
+        })
+    }
+
+    fn add_deletions(
+        &mut self,
+        deletions: PendingDeletions,
+        before: &Snapshot,
+        time: u64,
+        visit: &mut dyn Visitor,
+    ) -> Result<()> {
+        let mut add = |key: &[u8], key_type, version, doubt| {
+            if self
+                .marks
+                .add_deletion(key, version, Deletion { key_type, time, doubt })
+                .map_err(scratch_error)?
+            {
+                visit.add_change(Changed { key, before, after: After::DeletedAt(time), elements: None })?;
+            }
+            Ok(())
+        };
+        // A flush comes before any other write to its database in an entry, so what follows deletes only new keys.
+        for flush in deletions.flushes.iter().take(1) {
+            for_each_key(before, &flush.emptied_slots(), |key, key_type| {
+                if self.selection.contains(key) { add(key, key_type, flush.version, None) } else { Ok(()) }
+            })?;
+        }
+        for DeletedKey { key, key_type, version, doubt } in deletions.keys {
+            add(&key, key_type, version, doubt)?;
+        }
+        Ok(())
+    }
+
+    fn visit_run(&mut self, id: u64, start: u64, visit: &mut dyn Visitor) -> Result<()> {
         let Search { reader, catalog, selection, slots, .. } = *self;
         for stretch in reader.stretches(catalog, &(start..LATEST), slots)? {
             // Find where the run ends in this group.
@@ -243,7 +475,9 @@ impl Search<'_> {
             let mut is_in_run = false;
             reader.read_events(&stretch, &mut |index, event| {
                 match event {
-                    Event::Key(event) if event.undo == Some(id) && selection.contains(event.key) => {
+                    Event::Key(event)
+                        if event.undo.is_some_and(|undo| undo.id == id) && selection.contains(event.key) =>
+                    {
                         is_in_run = true;
                         self.marks.add(event).map_err(scratch_error)?;
                     }
@@ -251,7 +485,7 @@ impl Search<'_> {
                         is_in_run = false;
                         last = Some(index);
                     }
-                    Event::Key(_) | Event::Commit(_) | Event::Flush(_) | Event::UndoneElement { .. } => {}
+                    _ => {}
                 }
                 Ok(())
             })?;
@@ -263,7 +497,7 @@ impl Search<'_> {
     }
 
     /// Each transaction of an undo has a commit of its own, so the states around it differ by nothing else.
-    fn visit_transactions(&self, id: u64, stretch: &Stretch<'_>, visit: &mut Visitor<'_>) -> Result<()> {
+    fn visit_transactions(&self, id: u64, stretch: &Stretch<'_>, visit: &mut dyn Visitor) -> Result<()> {
         let mut playback = Playback::before(self.reader, self.catalog, stretch, self.selection.database)?;
         let mut events = EventReader::default();
         let mut keys = BTreeSet::new();
@@ -272,14 +506,17 @@ impl Search<'_> {
             let mut is_committed = false;
             events.read(payload, &mut |event| {
                 match event {
-                    Event::Key(event) if event.undo == Some(id) && self.selection.contains(event.key) => {
+                    Event::Key(event)
+                        if event.undo.is_some_and(|undo| undo.id == id)
+                            && self.selection.contains(event.key) =>
+                    {
                         keys.insert(event.key.to_vec());
                     }
-                    Event::UndoneElement { key, name } => {
+                    Event::UndoneElement { key, name, .. } => {
                         elements.entry(key.to_vec()).or_default().push(name)
                     }
                     Event::Commit(_) => is_committed = true,
-                    Event::Key(_) | Event::Flush(_) => {}
+                    _ => {}
                 }
                 Ok(())
             })?;
@@ -293,7 +530,12 @@ impl Search<'_> {
             let [before, after] = playback.step(payload)?;
             for key in std::mem::take(&mut keys) {
                 let elements = elements.get(&key).map(Vec::as_slice);
-                visit(Changed { key: &key, before: &before, after: &after, elements })?;
+                visit.add_change(Changed {
+                    key: &key,
+                    before: &before,
+                    after: After::AsIn(&after),
+                    elements,
+                })?;
             }
             Ok(())
         })
@@ -311,8 +553,10 @@ pub struct Later<'a> {
     reader: Reader<'a>,
     selection: Selection,
     window: Window,
-    /// When the window starts, and the generation of the database then.
-    start: u64,
+    pub omissions: Omissions,
+    /// The ID of the undo that this process runs. It comes to each key only once, so its writes need no marks.
+    own_run: Option<u64>,
+    /// The generation of the database when the window starts.
     generation: u32,
     marks: Marks,
     /// The last moment that has been read from the repository, and the groups that had the database then.
@@ -323,17 +567,27 @@ pub struct Later<'a> {
 }
 
 impl Later<'_> {
-    /// Returns whether a client, other than an undo, may have written a visited key between the window and the last
-    /// [`Later::catch_up`].
-    pub fn touches(&self, key: &[u8]) -> Result<bool> {
-        Ok(self.has_gap || self.marks.is_touched_later(key).map_err(scratch_error)?)
+    /// Returns what may have happened to a visited key between the window and the last [`Later::catch_up`].
+    pub fn since(&self, key: &[u8]) -> Result<Since> {
+        let mut since = self.marks.since(key).map_err(scratch_error)?;
+        for unknown in
+            [&mut since.is_written, &mut since.has_new_deadline, &mut since.is_touched, &mut since.is_deleted]
+        {
+            *unknown |= self.has_gap;
+        }
+        Ok(since)
     }
 
-    /// Returns an ID for an undo that has not written anything yet.
-    pub fn new_run(&self) -> Result<u64> {
-        let random = random_u64()?;
-        let database = u64::from(self.selection.database) << RUN_DATABASE_SHIFT;
-        Ok((self.archived_until << RUN_TIME_SHIFT) | database | (random % (1 << RUN_DATABASE_SHIFT)))
+    /// Returns whether an earlier undo of this window has written the element `name` of `key`.
+    pub fn is_undone(&self, key: &[u8], name: &[u8]) -> bool {
+        self.marks.is_undone(key, name)
+    }
+
+    /// Returns the tag for an undo that has not written anything yet.
+    pub fn begin_run(&mut self) -> Result<UndoTag> {
+        let id = make_id(self.archived_until, self.selection.database, random_u64()?);
+        self.own_run = Some(id);
+        Ok(UndoTag { id, since: self.window.start() })
     }
 
     /// Reads the writes that the cluster has acknowledged since the last call.
@@ -377,7 +631,7 @@ impl Later<'_> {
         if settings.policy.generation == self.generation && !settings.policy.dropping {
             return Ok(());
         }
-        let time = format_time(self.start);
+        let time = format_time(self.window.start());
         let hint = format!(
             "to get its keys back, run `catstore restore {} --at {time} --db {number} --into-db DATABASE`",
             self.reader.objects.name
@@ -400,7 +654,7 @@ impl Later<'_> {
         let slots = database_slots(self.selection.database);
         let from = match self.window {
             Window::Period { to, .. } => to,
-            Window::Run(_) => self.start,
+            Window::Deletions { .. } | Window::Flush(_) | Window::Run(_) => self.window.start(),
         };
         self.archived_until = archived_until(catalog, &slots);
         if reader.check(catalog, &(from..self.archived_until), &slots).is_err() {
@@ -465,10 +719,11 @@ impl Later<'_> {
     }
 
     fn add(&mut self, event: Event<'_>) -> Result<()> {
+        let is_own = |undo: UndoTag| Some(undo.id) == self.own_run;
         match event {
-            Event::Key(event) if self.selection.contains(event.key) => {
+            Event::Key(event) if self.selection.contains(event.key) && !event.undo.is_some_and(is_own) => {
                 if let Window::Run(id) = self.window
-                    && event.undo == Some(id)
+                    && event.undo.is_some_and(|undo| undo.id == id)
                     && event.effect.is_requested()
                     && !self.marks.covers(event).map_err(scratch_error)?
                 {
@@ -481,7 +736,14 @@ impl Later<'_> {
                 self.marks.add_later(event).map_err(scratch_error)?;
             }
             Event::Flush(flush) => self.marks.add_later_flush(&flush),
-            Event::Key(_) | Event::UndoneElement { .. } | Event::Commit(_) => {}
+            Event::UndoneElement { undo, key, name } => {
+                // The run that is being reverted has not repaired its own writes.
+                let is_reverted = matches!(self.window, Window::Run(id) if id == undo.id);
+                if self.selection.contains(&key) && !is_reverted {
+                    self.marks.add_undone_element(undo, &key, &name);
+                }
+            }
+            Event::Key(_) | Event::LibrariesChanged(_) | Event::Control(_) | Event::Commit(_) => {}
         }
         Ok(())
     }

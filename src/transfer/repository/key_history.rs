@@ -1,7 +1,7 @@
 //! Each change of one key. The rows of elements do not name their key, so its database is replayed.
 
 use super::playback::Playback;
-use super::window::{Reader, Stretch};
+use super::window::{Owners, Reader, Stretch, Subject};
 use crate::api::slots::{slot, split_database};
 use crate::api::{SlotSet, SlotSpan};
 use crate::error::Result;
@@ -18,7 +18,7 @@ const MAX_REVISIONS: usize = 1000;
 pub struct Revision {
     /// In Unix milliseconds.
     pub time: u64,
-    /// `None` for the flush of a whole group.
+    /// `None` for a flush.
     pub effect: Option<Effect>,
     /// The number of transactions. There is no state between those of one commit.
     pub writes: u64,
@@ -50,7 +50,13 @@ pub struct KeyHistory {
 /// # Errors
 ///
 /// `Conflict` if the window has a gap or nothing of it is archived, and `Corrupt` if an object is damaged.
-pub fn read(reader: Reader<'_>, key: &[u8], from: Option<u64>, to: Option<u64>) -> Result<KeyHistory> {
+pub fn read(
+    reader: Reader<'_>,
+    subject: Subject,
+    key: &[u8],
+    from: Option<u64>,
+    to: Option<u64>,
+) -> Result<KeyHistory> {
     let slots = SlotSet::from_spans([SlotSpan { first: slot(key), last: slot(key) }]);
     let (catalog, window) = reader.archived_part(from, to, &slots)?;
     let stretches = reader.stretches(&catalog, &window, &slots)?;
@@ -58,8 +64,9 @@ pub fn read(reader: Reader<'_>, key: &[u8], from: Option<u64>, to: Option<u64>) 
     // The entries alone tell when the key has changed.
     let mut by_version = BTreeMap::new();
     let mut omitted = 0;
+    let owners = reader.owners(&catalog, subject, window.start);
     for stretch in &stretches {
-        find_revisions(reader, stretch, key, |revision| {
+        find_revisions(reader, stretch, owners.clone(), key, |revision| {
             by_version.insert(revision.version, revision);
             if by_version.len() > MAX_REVISIONS {
                 by_version.pop_first();
@@ -97,6 +104,7 @@ pub fn read(reader: Reader<'_>, key: &[u8], from: Option<u64>, to: Option<u64>) 
 fn find_revisions(
     reader: Reader<'_>,
     stretch: &Stretch<'_>,
+    mut owners: Owners,
     key: &[u8],
     mut visit: impl FnMut(Revision),
 ) -> Result<()> {
@@ -109,25 +117,33 @@ fn find_revisions(
                 let is_outweighed = match event.effect {
                     Effect::Changed => revision.effect == Some(Effect::Created),
                     Effect::FieldsExpired => revision.effect.is_some(),
-                    Effect::Created | Effect::Deleted | Effect::Expired | Effect::Evicted => false,
+                    Effect::Created
+                    | Effect::Replaced
+                    | Effect::Deleted
+                    | Effect::Emptied
+                    | Effect::Expired
+                    | Effect::Evicted => false,
                 };
                 if !is_outweighed {
                     revision.effect = Some(event.effect);
                 }
                 revision.writes += 1;
-                revision.undo = event.undo;
+                revision.undo = event.undo.map(|undo| undo.id);
                 revision.version = event.version;
             }
             Event::Flush(flush) if flush.emptied_slots().contains(slot(key)) => {
                 pending = Some(Revision { writes: 1, version: flush.version, ..Revision::default() });
             }
             Event::Commit(time) => {
-                if let Some(revision) = pending.take() {
+                if let Some(revision) = pending.take()
+                    && owners.includes(split_database(key).0)
+                {
                     visit(Revision { time, group: stretch.group(), after, index, ..revision });
                 }
                 after = index;
             }
-            Event::Key(_) | Event::Flush(_) | Event::UndoneElement { .. } => {}
+            Event::Control(row) => owners.follow(row)?,
+            Event::Key(_) | Event::Flush(_) | Event::UndoneElement { .. } | Event::LibrariesChanged(_) => {}
         }
         Ok(())
     })

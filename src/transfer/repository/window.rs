@@ -6,14 +6,16 @@ use super::format::Segment;
 use super::objects::Objects;
 use super::route::{ChainReader, last_before};
 use super::{archiver, recent};
+use crate::access::DatabaseId;
 use crate::api::slots::split_database;
 use crate::api::{SlotSet, find_database};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::events::{Event, EventReader};
+use crate::kv::dump::events::{Event, EventReader, generations};
 use indicatif::ProgressBar;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -39,6 +41,48 @@ impl Selection {
         let (database, name) = split_database(stored_key);
         database == self.database
             && if self.is_exact { name == self.prefix } else { name.starts_with(&self.prefix) }
+    }
+}
+
+/// Whose history is shown. A number passes to a new owner after a drop.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Subject {
+    /// The present owners of all numbers.
+    All,
+    /// The present owner of this number.
+    Current(u8),
+    /// A database that is known only to the repository.
+    Earlier(DatabaseId),
+}
+
+impl Subject {
+    pub fn number(self) -> Option<u8> {
+        match self {
+            Subject::All => None,
+            Subject::Current(number) | Subject::Earlier(DatabaseId { number, .. }) => Some(number),
+        }
+    }
+}
+
+/// Follows the events of one group, and tells which of them belong to a [`Subject`].
+#[derive(Debug, Clone)]
+pub(super) struct Owners {
+    subject: Subject,
+    /// The generations of the subject, and those at the present position in the log. A missing one is 0.
+    wanted: BTreeMap<u8, u32>,
+    current: BTreeMap<u8, u32>,
+}
+
+impl Owners {
+    pub fn follow(&mut self, control_row: &[u8]) -> Result<()> {
+        self.current.extend(generations(control_row)?);
+        Ok(())
+    }
+
+    pub fn includes(&self, database: u8) -> bool {
+        let [wanted, current] =
+            [&self.wanted, &self.current].map(|known| known.get(&database).copied().unwrap_or(0));
+        self.subject.number().is_none_or(|only| only == database) && wanted == current
     }
 }
 
@@ -130,16 +174,43 @@ impl<'a> Reader<'a> {
     /// # Errors
     ///
     /// [`ErrorCode::NotFound`] if there is none.
-    pub fn find_database(&self, text: &str) -> Result<u8> {
+    pub fn find_database(&self, text: &str) -> Result<Subject> {
         let current = self.client.map(|client| client.cached_view().databases.clone()).unwrap_or_default();
-        find_database(&current, text).or_else(|unknown| {
-            for record in self.catalog(None, &SlotSet::all())?.records.iter().rev() {
-                if let Ok(number) = find_database(&record.read(self.objects)?.settings, text) {
-                    return Ok(number);
-                }
+        let unknown = match find_database(&current, text) {
+            Ok(number) => return Ok(Subject::Current(number)),
+            Err(unknown) => unknown,
+        };
+        for record in self.catalog(None, &SlotSet::all())?.records.iter().rev() {
+            let saved = record.read(self.objects)?;
+            if let Ok(number) = find_database(&saved.settings, text) {
+                return Ok(Subject::Earlier(DatabaseId {
+                    number,
+                    generation: saved.of(number).policy.generation,
+                }));
             }
-            Err(unknown)
-        })
+        }
+        Err(unknown)
+    }
+
+    /// Returns the filter for the events of `subject` in a window that begins at `start`.
+    pub(super) fn owners(&self, catalog: &Catalog, subject: Subject, start: u64) -> Owners {
+        // Without its settings, a history shows too much rather than nothing.
+        let recorded = |time| catalog.read_settings(self.objects, time).map(|saved| saved.generations);
+        let mut wanted = recorded(LATEST).unwrap_or_default();
+        if let Some(client) = self.client
+            && !self.precedes_restore(catalog)
+        {
+            let view = client.cached_view();
+            wanted = view
+                .databases
+                .iter()
+                .map(|(number, settings)| (*number, settings.policy.generation))
+                .collect();
+        }
+        if let Subject::Earlier(database) = subject {
+            wanted.insert(database.number, database.generation);
+        }
+        Owners { subject, current: recorded(start).unwrap_or_else(|_| wanted.clone()), wanted }
     }
 
     /// Returns the catalog, and the archived part of a window whose bounds are optional. It must not have a gap.

@@ -41,6 +41,8 @@ pub fn differ(before: Option<State>, after: Option<State>) -> bool {
 #[derive(Debug, Clone, Copy)]
 pub enum Now {
     Present(State),
+    /// Another key with the same name, which a client has created since the window.
+    Recreated(State),
     /// Nothing, and no later write is known.
     Absent,
     /// Nothing, but a client has written to it since the window.
@@ -64,11 +66,12 @@ pub fn decide(before: Option<State>, after: Option<State>, now: Now, time: u64) 
     let wanted = before.filter(|before| !before.has_expired(time));
     let now = match (now, wanted) {
         (Now::Present(now), _) => now,
-        (Now::Absent | Now::Removed, None) => return Decision::Keep,
+        (Now::Absent | Now::Removed | Now::Recreated(_), None) => return Decision::Keep,
+        (Now::Recreated(now), Some(wanted)) if wanted.has_value_of(now) => return Decision::Keep,
         (Now::Absent, Some(wanted)) if after.is_none_or(|after| after.has_expired(time)) => {
             return Decision::Put(wanted.deadline);
         }
-        (Now::Absent | Now::Removed, Some(_)) => return Decision::Conflict,
+        (Now::Absent | Now::Removed | Now::Recreated(_), Some(_)) => return Decision::Conflict,
     };
 
     // Only the value that the window left is ever written over.
@@ -96,6 +99,11 @@ pub fn decide(before: Option<State>, after: Option<State>, now: Now, time: u64) 
     }
 }
 
+/// Returns the deadline to decide by. A migration shifts deadlines, so one that nobody has set since is still that of the window.
+pub fn effective_deadline(after: Option<u64>, now: Option<u64>, may_be_new: bool) -> Option<u64> {
+    if may_be_new { now } else { now.and(after).or(now) }
+}
+
 /// Like [`decide`], for the deadline of a collection whose elements are decided one by one.
 pub fn decide_deadline(before: Option<u64>, after: Option<u64>, now: Option<u64>, time: u64) -> Decision {
     let state = |deadline| State { digest: Some(0), deadline };
@@ -105,7 +113,7 @@ pub fn decide_deadline(before: Option<u64>, after: Option<u64>, now: Option<u64>
 #[cfg(test)]
 mod tests {
     use super::Decision::{Conflict, Delete, Expire, Keep, Put};
-    use super::Now::{Absent, Present, Removed};
+    use super::Now::{Absent, Present, Recreated, Removed};
     use super::*;
 
     const PAST: u64 = 10_000;
@@ -141,6 +149,9 @@ mod tests {
             (None, Some(BAD), Present(BAD), Delete),
             (None, Some(BAD), Present(NEWER), Conflict),
             (None, Some(BAD), Removed, Keep),
+            (None, Some(BAD), Recreated(BAD), Keep),
+            (Some(GOOD), Some(BAD), Recreated(BAD), Conflict),
+            (Some(GOOD), None, Recreated(GOOD), Keep),
         ]);
     }
 

@@ -1,17 +1,20 @@
 //! Compares a plan with the cluster, one batch of keys at a time, and makes the conditional writes.
 
-use super::decision::{Decision, Now, State, decide, decide_deadline};
-use super::plan::{BATCH_KEYS, ElementChange, Filter, KeyChange, Plan};
+use super::decision::{Decision, Now, State, decide, decide_deadline, effective_deadline};
+use super::plan::{BATCH_KEYS, ElementChange, Filter, KeyChange, Plan, element_name, has_named_elements};
 use super::report::{Effect, KeyReport, Report};
 use crate::api::{Item, KeyType};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::{excerpt, format_bytes, format_time, pluralize};
 use crate::error::Result;
+use crate::kv::UndoTag;
+use crate::kv::dump::Fragment;
+use crate::kv::dump::marks::{DoubtCause, Since};
 use crate::kv::types::items::Element;
-use crate::kv::types::undo::{Guard, KeyState};
+use crate::kv::types::undo::{ElementState, Guard, KeyState};
 use crate::transfer::conditional::{Action, Write, WriteOutcome, Writer, read_elements, read_keys};
-use crate::transfer::repository::changes::{Later, Window};
+use crate::transfer::repository::changes::{Later, Omissions, Window};
 use crate::transfer::repository::window::{Reader, Selection};
 use indicatif::ProgressBar;
 
@@ -20,6 +23,8 @@ const BATCH_BYTES: u64 = 4 << 20;
 const BATCH_ELEMENTS: usize = 2000;
 /// How often a key is compared before it is given up, if it changes each time before it can be written.
 const MAX_ATTEMPTS: usize = 8;
+/// A merge is one transaction, and no cluster accepts a larger one by default.
+const MAX_MERGE_BYTES: usize = 256 << 20;
 
 /// An undo whose window has been replayed.
 pub struct Undo<'a> {
@@ -45,22 +50,30 @@ impl<'a> Undo<'a> {
         Ok(Undo { client, plan, later })
     }
 
-    /// Returns an ID for the transactions of this undo.
-    pub fn new_id(&self) -> Result<u64> {
-        self.later.new_run()
+    pub fn omissions(&self) -> Omissions {
+        self.later.omissions
     }
 
-    /// Reverts the changes. Without a `writer`, it only reports what it would do. `bar` counts keys.
+    /// Returns the tag for the transactions of this undo.
+    pub fn begin_run(&mut self) -> Result<UndoTag> {
+        self.later.begin_run()
+    }
+
+    /// Reverts the changes. Without a `writer`, it only reports what it would do. With `merges`, collections that exist again
+    /// get their missing elements. `bar` counts keys.
     ///
     /// # Errors
     ///
     /// Fails if the cluster is unavailable, full, or locked by an import. Some keys may have been written by then.
-    pub fn run(&mut self, writer: Option<Writer<'_>>, bar: ProgressBar) -> Result<Report> {
+    pub fn run(&mut self, writer: Option<Writer<'_>>, merges: bool, bar: ProgressBar) -> Result<Report> {
         bar.set_length(self.plan.keys);
+        self.later.catch_up()?;
         let mut pass = Pass {
             client: self.client,
             plan: &self.plan,
+            later: &mut self.later,
             writer,
+            merges,
             tasks: Vec::new(),
             elements: Vec::new(),
             element_bytes: 0,
@@ -72,14 +85,14 @@ impl<'a> Undo<'a> {
         for change in self.plan.changes() {
             let change = change?;
             if batch.len() == BATCH_KEYS || bytes + change.value_bytes() > BATCH_BYTES {
-                pass.settle(std::mem::take(&mut batch), &mut self.later)?;
+                pass.settle(std::mem::take(&mut batch))?;
                 bar.set_position(pass.report.selected);
                 bytes = 0;
             }
             bytes += change.value_bytes();
             batch.push(change);
         }
-        pass.settle(batch, &mut self.later)?;
+        pass.settle(batch)?;
         Ok(pass.report)
     }
 }
@@ -88,6 +101,7 @@ impl<'a> Undo<'a> {
 #[derive(Default)]
 struct Task {
     report: KeyReport,
+    since: Since,
     /// Whether the condition of a write has failed in this attempt.
     is_outdated: bool,
 }
@@ -109,10 +123,12 @@ struct PendingElement {
     change: ElementChange,
 }
 
-struct Pass<'p, 'w> {
+struct Pass<'p, 'l, 'w> {
     client: &'p Client,
     plan: &'p Plan,
+    later: &'p mut Later<'l>,
     writer: Option<Writer<'w>>,
+    merges: bool,
     tasks: Vec<Task>,
     elements: Vec<PendingElement>,
     element_bytes: u64,
@@ -121,16 +137,29 @@ struct Pass<'p, 'w> {
     report: Report,
 }
 
-impl Pass<'_, '_> {
+impl Pass<'_, '_, '_> {
     /// Finishes the keys of `batch`.
-    fn settle(&mut self, batch: Vec<KeyChange>, later: &mut Later<'_>) -> Result<()> {
+    fn settle(&mut self, batch: Vec<KeyChange>) -> Result<()> {
         self.tasks.resize_with(batch.len(), Task::default);
-        let mut open: Vec<usize> = (0..batch.len()).collect();
+        let mut open = Vec::new();
+        for (index, (change, task)) in batch.iter().zip(&mut self.tasks).enumerate() {
+            let known = change.before.as_ref().or(change.after.as_ref()).map(|key| key.state.key_type);
+            task.report.key_type = change.doubt.map(|doubt| doubt.key_type).or(known).unwrap_or_default();
+            task.report.deleted_at = change.deleted_at;
+            let had_contents =
+                change.doubt.map_or(change.before.is_some(), |doubt| doubt.cause != DoubtCause::Emptied);
+            task.report.is_queue =
+                had_contents && matches!(task.report.key_type, KeyType::List | KeyType::Stream);
+            match change.doubt {
+                Some(doubt) => task.report.add_conflict(None, describe_doubt(doubt.cause)),
+                None => open.push(index),
+            }
+        }
         for _ in 0..MAX_ATTEMPTS {
             if open.is_empty() {
                 break;
             }
-            self.attempt(&batch, &open, later)?;
+            self.attempt(&batch, &open)?;
             open.retain(|task| self.tasks[*task].is_outdated);
         }
         for (change, mut task) in batch.iter().zip(self.tasks.drain(..)) {
@@ -142,36 +171,79 @@ impl Pass<'_, '_> {
         Ok(())
     }
 
-    fn attempt(&mut self, batch: &[KeyChange], open: &[usize], later: &mut Later<'_>) -> Result<()> {
-        let keys: Vec<&[u8]> = open.iter().map(|task| &batch[*task].key[..]).collect();
-        let states = read_keys(self.client, &keys)?;
-        let time = wall_clock_ms();
-        // The log is read after the keys, so that it has every deletion that they show.
-        if states.iter().any(Option::is_none) {
-            later.catch_up()?;
+    /// Returns the present states of the `open` keys, and updates what has happened to them since the window.
+    fn observe(&mut self, batch: &[KeyChange], open: &[usize]) -> Result<Vec<Option<KeyState>>> {
+        // A key that the log shows to be absent need not be read. If the log is behind, the guard of its write fails.
+        let mut positions = Vec::new();
+        for (position, &task) in open.iter().enumerate() {
+            let is_known = batch[task].after.is_none() && !self.tasks[task].is_outdated;
+            if !is_known || self.later.since(&batch[task].key)?.is_written {
+                positions.push(position);
+            }
         }
+        let keys: Vec<&[u8]> = positions.iter().map(|position| &batch[open[*position]].key[..]).collect();
+        let mut states = vec![None; open.len()];
+        for (position, state) in positions.iter().zip(read_keys(self.client, &keys)?) {
+            states[*position] = state;
+        }
+
+        // The log is read after the keys, so that it has every deletion and creation that they show.
+        if self.writer.is_some() || !keys.is_empty() {
+            self.later.catch_up()?;
+        }
+        for (position, &index) in open.iter().enumerate() {
+            let task = &mut self.tasks[index];
+            task.since = self.later.since(&batch[index].key)?;
+            task.is_outdated = task.since.is_written && positions.binary_search(&position).is_err();
+            // The conflicts of an earlier attempt are found again.
+            task.report.conflict = None;
+            task.report.conflicts = 0;
+        }
+        Ok(states)
+    }
+
+    fn attempt(&mut self, batch: &[KeyChange], open: &[usize]) -> Result<()> {
+        let states = self.observe(batch, open)?;
+        let time = wall_clock_ms();
 
         // Whole keys and deadlines come first, because the elements of a collection can take long.
         let mut collections = Vec::new();
+        let mut merges = Vec::new();
         for (&task, now) in open.iter().zip(states) {
-            // The conflicts of an earlier attempt are found again.
-            let Task { report, is_outdated } = &mut self.tasks[task];
-            report.conflict = None;
-            report.conflicts = 0;
-            *is_outdated = false;
-
             let change = &batch[task];
+            let Task { since, is_outdated, ref mut report } = self.tasks[task];
+            report.is_repaired = since.is_repaired;
+            if is_outdated || since.is_repaired {
+                continue;
+            }
             if let Some(now) = now
-                && let Some(deadline) = self.decide_collection(change, now, time)
+                && let Some(deadline) = self.decide_collection(change, now, since, time)
             {
                 self.queue_key(task, change, Some(now), Guard::Deadline(now.expires_at_ms), deadline);
                 collections.push((task, now.key_type));
-            } else {
-                let decision = self.decide_key(change, now, later, time)?;
-                self.queue_key(task, change, now, now.as_ref().map_or(Guard::Absent, Guard::of), decision);
+                continue;
             }
+            let mut decision = self.decide_key(change, now, since, time)?;
+            if decision == Decision::Conflict && can_merge(change, now, since) {
+                self.tasks[task].report.is_mergeable = !self.merges;
+                match (self.merges, now) {
+                    (true, Some(_)) if !change.has_elements() => {
+                        merges.push(task);
+                        continue;
+                    }
+                    (true, None) => {
+                        decision =
+                            Decision::Put(change.before.as_ref().and_then(|key| key.state.expires_at_ms))
+                    }
+                    _ => {}
+                }
+            }
+            self.queue_key(task, change, now, now.as_ref().map_or(Guard::Absent, Guard::of), decision);
         }
         self.write()?;
+        for task in merges {
+            self.merge(task, &batch[task])?;
+        }
         for (task, key_type) in collections {
             self.queue_elements(task, &batch[task], key_type)?;
         }
@@ -179,16 +251,24 @@ impl Pass<'_, '_> {
     }
 
     /// Returns the decision about the deadline of a key, if its elements are to be decided one by one.
-    fn decide_collection(&self, change: &KeyChange, now: KeyState, time: u64) -> Option<Decision> {
+    fn decide_collection(
+        &self,
+        change: &KeyChange,
+        now: KeyState,
+        since: Since,
+        time: u64,
+    ) -> Option<Decision> {
         let before = change.before.as_ref()?.state;
         let after = change.after.as_ref()?.state;
-        if !change.has_elements() || now.key_type != after.key_type {
+        let is_same_key = !since.is_recreated || self.merges && !since.is_deleted;
+        if !change.has_elements() || now.key_type != after.key_type || !is_same_key {
             return None;
         }
         if !self.plan.has_whole_keys() {
             return Some(Decision::Keep);
         }
-        let decision = decide_deadline(before.expires_at_ms, after.expires_at_ms, now.expires_at_ms, time);
+        let deadline = effective_deadline(after.expires_at_ms, now.expires_at_ms, since.has_new_deadline);
+        let decision = decide_deadline(before.expires_at_ms, after.expires_at_ms, deadline, time);
         // A key that would have expired is deleted only if all of it is as the window left it.
         (decision != Decision::Delete).then_some(decision)
     }
@@ -197,17 +277,74 @@ impl Pass<'_, '_> {
         &self,
         change: &KeyChange,
         now: Option<KeyState>,
-        later: &Later<'_>,
+        since: Since,
         time: u64,
     ) -> Result<Decision> {
         let before = self.plan.state_at(change.before.as_ref(), time)?;
         let after = self.plan.state_at(change.after.as_ref(), time)?;
-        let now = match now {
-            Some(state) => Now::Present(state.into()),
-            None if later.touches(&change.key)? => Now::Removed,
+        let now = match now.map(State::from) {
+            Some(state) if since.is_recreated => Now::Recreated(state),
+            Some(state) => {
+                let deadline = effective_deadline(
+                    after.and_then(|after| after.deadline),
+                    state.deadline,
+                    since.has_new_deadline,
+                );
+                Now::Present(State { deadline, ..state })
+            }
+            None if since.is_touched => Now::Removed,
             None => Now::Absent,
         };
         Ok(decide(before, after, now, time))
+    }
+
+    /// Adds the elements that a collection had before it was deleted, and that its successor lacks, in one transaction.
+    fn merge(&mut self, task: usize, change: &KeyChange) -> Result<()> {
+        let Some((info, fragments)) = self.plan.earlier_value(change) else { return Ok(()) };
+        let report = &mut self.tasks[task].report;
+        let time = wall_clock_ms();
+        let mut names = Vec::new();
+        let mut missing = Vec::new();
+        let mut bytes = 0;
+        for fragment in fragments {
+            let Fragment::Items(items) = fragment? else { continue };
+            let named: Vec<_> = items
+                .iter()
+                .map(|Element(item)| (&change.key[..], element_name(item).unwrap_or_default()))
+                .collect();
+            for ((Element(item), (_, name)), now) in
+                items.iter().zip(&named).zip(read_elements(self.client, &named)?)
+            {
+                let before = ElementState::of(item);
+                if State::from(before).has_expired(time) {
+                    continue;
+                }
+                match now {
+                    Some(now) if now.digest == before.digest => {}
+                    Some(_) => report.add_conflict(Some(excerpt(name)), "has another value since"),
+                    None => {
+                        bytes += item.size();
+                        names.push(name.to_vec().into());
+                        missing.push(item.clone());
+                    }
+                }
+            }
+            if bytes > MAX_MERGE_BYTES {
+                report.add_conflict(None, "too large to merge in one transaction");
+                return Ok(());
+            }
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let detail = format!("add {}", pluralize(missing.len() as u64, "element"));
+        let note = Note { task, effect: Effect::Revert, element: None, detail, bytes: bytes as u64 };
+        let guard = Guard::Lacks(info.key_type, names);
+        self.writes.push((
+            Write { key: change.key.clone(), guard, action: Action::PutElements(info.key_type, missing) },
+            note,
+        ));
+        self.write()
     }
 
     fn queue_key(
@@ -218,16 +355,20 @@ impl Pass<'_, '_> {
         guard: Guard,
         decision: Decision,
     ) {
-        let report = &mut self.tasks[task].report;
+        let Task { report, since, .. } = &mut self.tasks[task];
         let mut note = Note { task, effect: Effect::Revert, element: None, detail: String::new(), bytes: 0 };
         let action = match decision {
             Decision::Keep => return,
             Decision::Conflict => {
-                return report.add_conflict(None, reason(change.after.is_some(), now.is_some()));
+                return report.add_conflict(
+                    None,
+                    reason(change.after.is_some() && !since.is_recreated, now.is_some()),
+                );
             }
             Decision::Put(expires_at_ms) => {
                 let Some((info, fragments)) = self.plan.earlier_value(change) else {
-                    return report.add_conflict(None, "expired since, and --field creates no key");
+                    return report
+                        .add_conflict(None, "removed since, and only some of its elements are selected");
                 };
                 if now.is_none() {
                     note.effect = Effect::Restore;
@@ -280,7 +421,19 @@ impl Pass<'_, '_> {
         let states = read_elements(self.client, &names)?;
         let time = wall_clock_ms();
         for (PendingElement { task, key, key_type, change }, state) in elements.into_iter().zip(states) {
-            let now = state.map_or(Now::Absent, |state| Now::Present(state.into()));
+            let since = self.tasks[task].since;
+            // A worker may have taken a job that an interrupted undo had put back.
+            if since.is_touched && self.later.is_undone(&key, &change.name) {
+                self.tasks[task].report.is_repaired = true;
+                continue;
+            }
+            let now = state.map_or(Now::Absent, |state| {
+                let after = change.after.and_then(|after| after.expires_at_ms);
+                Now::Present(State {
+                    deadline: effective_deadline(after, state.expires_at_ms, since.is_written),
+                    ..state.into()
+                })
+            });
             let decision = decide(change.state_before(), change.after.map(State::from), now, time);
             let name = excerpt(&change.name);
             let mut note = Note {
@@ -305,7 +458,7 @@ impl Pass<'_, '_> {
                     }
                     note.detail = describe_element(&name, &item);
                     note.bytes = item.lengths().sum::<usize>() as u64;
-                    Action::PutElement(item)
+                    Action::PutElements(key_type, vec![item])
                 }
                 Decision::Delete => {
                     note.detail = format!("remove {name}");
@@ -338,6 +491,26 @@ impl Pass<'_, '_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns whether a key that conflicts is a collection that has only been created again, or emptied, since the window.
+fn can_merge(change: &KeyChange, now: Option<KeyState>, since: Since) -> bool {
+    let Some(before) = change.before.as_ref().map(|before| before.state.key_type) else { return false };
+    let is_mergeable = match now {
+        Some(now) => {
+            now.key_type == before && since.is_recreated && (change.after.is_none() || change.has_elements())
+        }
+        None => change.after.is_none(),
+    };
+    is_mergeable && has_named_elements(before) && !since.is_deleted
+}
+
+fn describe_doubt(cause: DoubtCause) -> &'static str {
+    match cause {
+        DoubtCause::Emptied => "emptied of its elements",
+        DoubtCause::CreatedInWindow => "created and deleted in the period",
+        DoubtCause::WrittenInSameEntry => "written and deleted in the same instant",
     }
 }
 

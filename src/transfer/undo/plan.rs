@@ -7,11 +7,12 @@ use crate::api::{Item, KeyType};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::Snapshot;
+use crate::kv::dump::marks::Doubt;
 use crate::kv::dump::state::{Fragments, element, fragments, key_state};
 use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::types::items::Element;
 use crate::kv::types::undo::{ElementState, KeyState};
-use crate::transfer::repository::changes::{Changed, Later, Window, for_each_change};
+use crate::transfer::repository::changes::{After, Changed, Later, Visitor, Window, for_each_change};
 use crate::transfer::repository::window::{Reader, Selection};
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
@@ -32,7 +33,7 @@ pub enum Kind {
 pub struct Filter {
     /// Distinct fields or members. If there are any, nothing else is reverted.
     pub elements: Vec<Blob>,
-    /// Applies to those elements if there are any, and otherwise to keys.
+    /// Applies to those elements if there are any, and otherwise to keys. It compares the two ends of the window.
     pub only: Option<Kind>,
 }
 
@@ -56,12 +57,16 @@ pub struct PastKey {
     expiring_fields: Extent,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub struct KeyChange {
     /// In its stored form.
     pub key: Vec<u8>,
     pub before: Option<PastKey>,
     pub after: Option<PastKey>,
+    /// When it was deleted, in Unix milliseconds, if the window consists of deletions.
+    pub deleted_at: Option<u64>,
+    /// Set instead of the other fields if the key is only reported.
+    pub doubt: Option<Doubt>,
     /// The [`Fragment`]s of the earlier value, if it may have to be written as a whole.
     value: Option<(KeyInfo, Extent)>,
     /// The [`ElementChange`]s, if the key has the same type at both ends, and the elements of that type have names.
@@ -118,6 +123,65 @@ pub struct Plan {
     data: Spool,
 }
 
+/// A plan while its window is replayed.
+struct Draft {
+    plan: Plan,
+    is_run: bool,
+    /// An undo can write the elements of a key in many transactions. They are in one of its batches.
+    recent: VecDeque<KeyChange>,
+}
+
+impl Draft {
+    fn push(&mut self, change: KeyChange) -> Result<()> {
+        self.plan.keys += 1;
+        self.recent.push_back(change);
+        if self.recent.len() > BATCH_KEYS
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.plan.changes.push(&oldest)?;
+        }
+        Ok(())
+    }
+}
+
+impl Visitor for Draft {
+    fn add_change(&mut self, changed: Changed<'_>) -> Result<()> {
+        if let (Some(names), After::AsIn(after)) = (changed.elements, changed.after)
+            && let Some(change) = self.recent.iter_mut().rev().find(|change| change.key == changed.key)
+            && change.has_elements()
+        {
+            return self.plan.extend(
+                change,
+                &Ends { key: changed.key, before: changed.before, after },
+                names,
+            );
+        }
+        let change = match changed.after {
+            After::AsIn(after) => {
+                self.plan.record(&Ends { key: changed.key, before: changed.before, after }, self.is_run)?
+            }
+            After::DeletedAt(time) => self.plan.record_deletion(changed.before, changed.key, time)?,
+        };
+        change.map_or(Ok(()), |change| self.push(change))
+    }
+
+    fn add_doubt(&mut self, key: &[u8], doubt: Doubt) -> Result<()> {
+        self.push(KeyChange {
+            key: key.to_vec(),
+            deleted_at: Some(doubt.time),
+            doubt: Some(doubt),
+            ..KeyChange::default()
+        })
+    }
+}
+
+/// A key at both ends of a window.
+struct Ends<'a> {
+    key: &'a [u8],
+    before: &'a Snapshot,
+    after: &'a Snapshot,
+}
+
 impl Plan {
     /// Replays `window`. Also returns what has been written since.
     pub fn build<'a>(
@@ -126,28 +190,10 @@ impl Plan {
         window: Window,
         filter: Filter,
     ) -> Result<(Plan, Later<'a>)> {
-        let mut plan = Plan { keys: 0, filter, changes: Spool::new()?, data: Spool::new()? };
-        let is_run = matches!(window, Window::Run(_));
-        // An undo can write the elements of a key in many transactions. They are in one of its batches.
-        let mut recent: VecDeque<KeyChange> = VecDeque::new();
-        let later = for_each_change(reader, selection, window, &mut |changed| {
-            if let Some(names) = changed.elements
-                && let Some(change) = recent.iter_mut().rev().find(|change| change.key == changed.key)
-                && change.has_elements()
-            {
-                return plan.extend(change, &changed, names);
-            }
-            if let Some(change) = plan.record(&changed, is_run)? {
-                plan.keys += 1;
-                recent.push_back(change);
-            }
-            if recent.len() > BATCH_KEYS
-                && let Some(oldest) = recent.pop_front()
-            {
-                plan.changes.push(&oldest)?;
-            }
-            Ok(())
-        })?;
+        let plan = Plan { keys: 0, filter, changes: Spool::new()?, data: Spool::new()? };
+        let mut draft = Draft { plan, is_run: matches!(window, Window::Run(_)), recent: VecDeque::new() };
+        let later = for_each_change(reader, selection, window, &mut draft)?;
+        let Draft { mut plan, recent, .. } = draft;
         for change in recent {
             plan.changes.push(&change)?;
         }
@@ -191,7 +237,7 @@ impl Plan {
     }
 
     /// Stores what it takes to revert `changed`, unless no selected part of it differs.
-    fn record(&mut self, changed: &Changed<'_>, is_run: bool) -> Result<Option<KeyChange>> {
+    fn record(&mut self, changed: &Ends<'_>, is_run: bool) -> Result<Option<KeyChange>> {
         let key = changed.key;
         let before = key_state(changed.before, key)?;
         let after = key_state(changed.after, key)?;
@@ -201,8 +247,7 @@ impl Plan {
         }
 
         let has_names = before.zip(after).is_some_and(|(before, after)| {
-            before.key_type == after.key_type
-                && matches!(before.key_type, KeyType::Hash | KeyType::Set | KeyType::SortedSet)
+            before.key_type == after.key_type && has_named_elements(before.key_type)
         });
         let start = self.data.end();
         if has_names && is_whole {
@@ -226,11 +271,23 @@ impl Plan {
             after: after.map(|state| self.record_key(changed.after, key, state)).transpose()?,
             value: if needs_value { self.record_value(changed.before, key)? } else { None },
             elements: has_names.then(|| Vec::from([elements])),
+            ..KeyChange::default()
+        }))
+    }
+
+    fn record_deletion(&mut self, before: &Snapshot, key: &[u8], time: u64) -> Result<Option<KeyChange>> {
+        let Some(state) = key_state(before, key)? else { return Ok(None) };
+        Ok(Some(KeyChange {
+            key: key.to_vec(),
+            before: Some(self.record_key(before, key, state)?),
+            value: self.record_value(before, key)?,
+            deleted_at: Some(time),
+            ..KeyChange::default()
         }))
     }
 
     /// Adds a further transaction of an undo to `change`. It reads only the elements that were written.
-    fn extend(&mut self, change: &mut KeyChange, changed: &Changed<'_>, names: &[Blob]) -> Result<()> {
+    fn extend(&mut self, change: &mut KeyChange, changed: &Ends<'_>, names: &[Blob]) -> Result<()> {
         if fragments(changed.after, changed.key)?.is_none() {
             change.after = None;
             change.elements = None;
@@ -265,7 +322,7 @@ impl Plan {
         Ok(Some((info, start..self.data.end())))
     }
 
-    fn record_all_elements(&mut self, changed: &Changed<'_>) -> Result<()> {
+    fn record_all_elements(&mut self, changed: &Ends<'_>) -> Result<()> {
         for_each_element(changed.before, changed.key, |name, before| {
             self.record_element(name, Some(before), element(changed.after, changed.key, name)?)
         })?;
@@ -277,7 +334,7 @@ impl Plan {
         })
     }
 
-    fn record_elements(&mut self, changed: &Changed<'_>, names: &[Blob]) -> Result<()> {
+    fn record_elements(&mut self, changed: &Ends<'_>, names: &[Blob]) -> Result<()> {
         for name in names {
             let before = element(changed.before, changed.key, name)?;
             let after = element(changed.after, changed.key, name)?;
@@ -311,13 +368,24 @@ fn for_each_element(
     for fragment in fragments {
         let Fragment::Items(items) = fragment? else { continue };
         for Element(item) in items {
-            if let Item::Value(name) | Item::Field { field: name, .. } | Item::Scored { member: name, .. } =
-                &item
-            {
-                let name = name.0.clone();
+            if let Some(name) = element_name(&item).map(<[u8]>::to_vec) {
                 visit(&name, item)?;
             }
         }
     }
     Ok(())
+}
+
+pub fn has_named_elements(key_type: KeyType) -> bool {
+    matches!(key_type, KeyType::Hash | KeyType::Set | KeyType::SortedSet)
+}
+
+/// Returns the name of an item of a hash, a set or a sorted set.
+pub fn element_name(item: &Item) -> Option<&[u8]> {
+    match item {
+        Item::Value(name) | Item::Field { field: name, .. } | Item::Scored { member: name, .. } => {
+            Some(&name.0)
+        }
+        _ => None,
+    }
 }

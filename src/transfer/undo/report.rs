@@ -1,11 +1,15 @@
 //! What an undo has done, or would do.
 
+use crate::api::KeyType;
 use crate::api::slots::split_database;
 use crate::encoding::text::escape;
 use serde::Serialize;
 
 const EXAMPLES_PER_EFFECT: u64 = 3;
 const MAX_LISTED_CONFLICTS: usize = 1000;
+const EXAMPLES_PER_GROUP: usize = 3;
+/// Beyond this many groups, conflicts are no longer told apart by their prefix.
+const MAX_GROUPS: usize = 200;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
@@ -25,13 +29,27 @@ pub struct Example {
 }
 
 /// A key that was left alone, wholly or in part. Names are escaped.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub struct Conflict {
     pub key: String,
     /// The first of the fields or members that conflict.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub element: Option<String>,
     pub reason: String,
+}
+
+/// The conflicts with one reason, type and prefix. A thousand released locks are then one line, and do not hide a queue.
+#[derive(Debug, Serialize)]
+pub struct ConflictGroup {
+    pub reason: String,
+    #[serde(rename = "type")]
+    pub key_type: KeyType,
+    pub prefix: String,
+    pub keys: u64,
+    /// When the first and the last of them were deleted, in Unix milliseconds, if deletions are selected.
+    pub deleted_ms: Option<[u64; 2]>,
+    #[serde(skip)]
+    pub examples: Vec<Conflict>,
 }
 
 /// What has become of one key.
@@ -43,6 +61,14 @@ pub(super) struct KeyReport {
     /// The element and the reason of its first conflict.
     pub conflict: Option<(Option<String>, String)>,
     pub conflicts: u64,
+    pub key_type: KeyType,
+    pub deleted_at: Option<u64>,
+    /// Whether a merge would add elements to it.
+    pub is_mergeable: bool,
+    /// Whether it is a list or a stream that may have lost jobs.
+    pub is_queue: bool,
+    /// Whether an earlier undo has written what this one would.
+    pub is_repaired: bool,
 }
 
 impl KeyReport {
@@ -60,8 +86,16 @@ pub struct Report {
     pub reverted: u64,
     pub deleted: u64,
     pub unchanged: u64,
+    /// Those of the unchanged keys that an earlier undo has repaired, and that clients have used since.
+    pub repaired_earlier: u64,
     pub conflicts: u64,
+    /// The conflicts that a merge would repair.
+    pub mergeable: u64,
     pub conflict_examples: Vec<Conflict>,
+    pub conflict_groups: Vec<ConflictGroup>,
+    /// The name of the first list or stream that conflicts, and when it was deleted if that is known.
+    #[serde(skip)]
+    pub queue: Option<(String, Option<u64>)>,
     #[serde(skip)]
     pub examples: Vec<Example>,
     /// The approximate size of the keys and values that are put back.
@@ -80,6 +114,7 @@ impl Report {
         self.written_bytes += key.written_bytes;
         if key.write.is_none() && key.conflict.is_none() {
             self.unchanged += 1;
+            self.repaired_earlier += u64::from(key.is_repaired);
         }
         if let Some((effect, detail)) = key.write {
             let count = match effect {
@@ -93,14 +128,57 @@ impl Report {
                 self.examples.sort_by_key(|example| example.effect);
             }
         }
-        if let Some((element, mut reason)) = key.conflict {
-            self.conflicts += 1;
-            if key.conflicts > 1 {
-                reason += &format!(" (and {} more in this key)", key.conflicts - 1);
-            }
-            if self.conflict_examples.len() < MAX_LISTED_CONFLICTS {
-                self.conflict_examples.push(Conflict { key: name(), element, reason });
-            }
+        let Some((element, reason)) = key.conflict else { return };
+        self.conflicts += 1;
+        self.mergeable += u64::from(key.is_mergeable);
+        if key.is_queue && self.queue.as_ref().is_none_or(|(_, earliest)| key.deleted_at < *earliest) {
+            self.queue = Some((name(), key.deleted_at));
+        }
+        let mut conflict = Conflict { key: name(), element, reason: reason.clone() };
+        if key.conflicts > 1 {
+            conflict.reason += &format!(" (and {} more in this key)", key.conflicts - 1);
+        }
+        if self.conflict_examples.len() < MAX_LISTED_CONFLICTS {
+            self.conflict_examples.push(conflict.clone());
+        }
+
+        let group = self.find_group(reason, key.key_type, prefix_of(&conflict.key));
+        group.keys += 1;
+        if let Some(time) = key.deleted_at {
+            let [first, last] = group.deleted_ms.unwrap_or([time; 2]);
+            group.deleted_ms = Some([first.min(time), last.max(time)]);
+        }
+        if group.examples.len() < EXAMPLES_PER_GROUP {
+            group.examples.push(conflict);
         }
     }
+
+    fn find_group(&mut self, reason: String, key_type: KeyType, prefix: &str) -> &mut ConflictGroup {
+        let groups = &mut self.conflict_groups;
+        let position = |prefix: &str| {
+            groups.iter().position(|group| {
+                group.key_type == key_type && group.prefix == prefix && group.reason == reason
+            })
+        };
+        let prefix = if groups.len() >= MAX_GROUPS && position(prefix).is_none() { "" } else { prefix };
+        let index = position(prefix).unwrap_or(groups.len());
+        if index == groups.len() {
+            let prefix = prefix.to_owned();
+            groups.push(ConflictGroup {
+                reason,
+                key_type,
+                prefix,
+                keys: 0,
+                deleted_ms: None,
+                examples: Vec::new(),
+            });
+        }
+        &mut groups[index]
+    }
+}
+
+/// Returns `name` up to its first part with a digit, which is probably an ID.
+fn prefix_of(name: &str) -> &str {
+    let Some(digit) = name.find(|letter: char| letter.is_ascii_digit()) else { return name };
+    &name[..name[..digit].rfind([':', '/', '-', '_', '.']).map_or(0, |separator| separator + 1)]
 }

@@ -236,9 +236,9 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         self.destroy(txn)
     }
 
-    /// Deletes the key and all of its rows.
+    /// Deletes the key and all of its rows, because no element is left.
     pub(crate) fn destroy(mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        txn.delete(&self.entry, Change::Delete)?;
+        txn.delete(&self.entry, Change::Emptied)?;
         let root = txn.save_tree(self.slot, self.tree, Self::page_logging())?;
         txn.drop_tree(self.slot, &root)?;
         self.members.clear(txn)

@@ -28,13 +28,17 @@ impl Txn<'_> {
         if counts.is_empty() {
             return Ok(());
         }
+        // An undo finds the flushed keys in the state before the entry. A long transaction has an entry of its own.
+        let is_flushed = |key: &[u8]| counts.iter().any(|(database, _)| *database == split_database(key).0);
+        if self.overlay.rows_of_earlier_transactions().filter_map(keys::record_key).any(is_flushed) {
+            self.require_full_budget()?;
+        }
         let version = self.next_version();
         for (database, _) in &counts {
             self.raise_floor(*database, version)?;
         }
 
         // The entry has the flush before all rows of its transaction, where an earlier write would look like a later one.
-        let is_flushed = |key: &[u8]| counts.iter().any(|(database, _)| *database == split_database(key).0);
         let written = self.overlay.pending_rows().filter(|row| keys::record_key(row).is_some_and(is_flushed));
         for row in written.map(<[u8]>::to_vec).collect::<Vec<_>>() {
             self.remove_dead_record(&row)?;

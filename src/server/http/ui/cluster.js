@@ -115,6 +115,9 @@ function severity({state, slots, databases, voters, critical_domains: domains}) 
   return !slots && !databases || state === 'healthy' && voters.length > 1 && !domains.length ? 'ok' : 'warning';
 }
 
+const noBackupLine = () => html('p', {className: 'muted'}, 'No continuous backup, so mistakes cannot be undone. Start one with ',
+  html('code', {}, 'catstore backup --follow REPOSITORY'));
+
 function backupLine({is_restorable: isRestorable, age_ms: age, problem}) {
   const text = isRestorable ? `Backup: restorable up to ${formatSeconds(Math.ceil(age / 1000))} ago` : 'Backup: not restorable yet';
   if (problem) return html('p', {className: 'warning'}, `${text}; ${problem}`);
@@ -170,7 +173,7 @@ function groupCard(status, group) {
     ...workers.filter(({absence}) => absence && !(absence.state === 'waiting' && group.advice.length))
       .map(({name, absence}) => html('p', {}, `${name}: ${absence.reason}`)),
     ...(group.advice ?? []).map(line => html('p', {}, line)),
-    group.archive ? backupLine(group.archive) : null,
+    group.archive ? backupLine(group.archive) : Number.isInteger(group.keys) ? noBackupLine() : null,
     html('p', {className: 'muted'}, describeContents(status, group)),
     ...(group.obstacles ?? []).map(({detail}) => html('p', {className: 'warning'}, detail)),
     ...migrations);
