@@ -6,6 +6,7 @@
     operations.py     the operator
     balancer.py       checks that the load balancer prefers the leader
     full_queue.py     checks that a queue survives its size limit
+    mistakes.py       a flush and a deletion by mistake, and their undo
     on_redis.py       shows that a library also loses a job on Redis when a connection breaks
 
 Usage (as root): python3 -m tests.applications
@@ -24,7 +25,7 @@ import time
 
 from tests.harness.network import Site, isolate
 
-from . import balancer, full_queue, on_redis
+from . import balancer, full_queue, mistakes, on_redis
 from .applications import APPLICATIONS, Application, finish_jobs
 from .deployment import Deployment
 from .operations import Operator
@@ -69,6 +70,9 @@ def find_problems(application, operator):
     name = application.spec.name
     for detail in application.details("wrong"):
         yield f"{name}: {detail}"
+    for event in application.events("vanished"):
+        if not application.excused[0] < event.time < application.excused[1]:
+            yield f"{name}: the session of {event.detail} has vanished"
     # As on Redis, a worker may exit when its connection breaks. It must not be driven to that by an error reply.
     for event in application.events("exit"):
         if ERROR_REPLY.search(event.detail) or not operator.step_at(event.time).breaks_connections:
@@ -98,7 +102,11 @@ def main():
                 operator.take(step)
         else:
             operator.work(60 * float(os.environ.get("MINUTES") or 15))
+        second_workers = mistakes.make(deployment, applications, operator)
         finish_jobs(applications)
+        for worker in second_workers:
+            worker.stop_adding()
+            worker.kill()
         deployment.check_logs()
 
         print_table(applications, operator)

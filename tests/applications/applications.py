@@ -8,6 +8,8 @@ $EVENTS, one to a line: the Unix time, the kind, and a detail.
     served         a request that needs no job has succeeded
     error TEXT     the library has reported an error, which is allowed during a failure
     wrong TEXT     the application has seen wrong data
+    vanished USER  a session is missing
+    revived TIME   a session that ended at this time exists
 
 An application adds no more jobs once the file `stop` exists.
 """
@@ -94,12 +96,14 @@ Event = collections.namedtuple("Event", "time kind detail")
 class Application:
     """The processes of an application. One that exits is started again, as a service manager would."""
 
-    def __init__(self, spec, machine, env):
+    def __init__(self, spec, machine, env, events_file=None):
         self.spec, self.directory = spec, machine.home / spec.name
         shutil.copytree(PROGRAMS, self.directory)
-        self.events_file = self.directory / "events"
+        self.events_file = events_file or self.directory / "events"
         self.events_file.touch()
         self.stopped_at = None
+        # The times between which the operator's mistake explains missing sessions.
+        self.excused = (0, 0)
         env = machine.environment({**env, "EVENTS": self.events_file, "NODE_PATH": INSTALLED / "node/node_modules"})
         log = self.directory / "log"
         self.processes = [Process(machine.enter(*args), log, cwd=self.directory, env=env) for args in spec.commands]

@@ -64,10 +64,19 @@ class Deployment:
         # How OpenSSL and Node.js are told of a private CA.
         self.trust = {"SSL_CERT_FILE": self.ca, "NODE_EXTRA_CA_CERTS": self.ca}
         self.add_group()
+        self.urls = {}
+        site.add("archiver").start(BINARY, "backup", "--follow", self.directory / "backup", *self.options())
+
+    def options(self):
+        return ["--master", ",".join(server.name for server in self.servers), *self.credentials]
+
+    def call(self, database, *command):
+        """Sends a command with the URL of a database."""
+        client = ["redis-cli", "-e", "--cacert", self.ca, "-u", self.urls[database]]
+        return run(*self.balancers[0].machine.enter(*client, *command))
 
     def run(self, *arguments):
-        nodes = ",".join(server.name for server in self.servers)
-        return run(BINARY, *arguments, "--master", nodes, *self.credentials, timeout=300)
+        return run(BINARY, *arguments, *self.options(), timeout=300)
 
     def status(self):
         return json.loads(self.run("status", "--json"))
@@ -88,7 +97,8 @@ class Deployment:
     def create_database(self, name, *options):
         """Returns the URL that the command prints."""
         self.databases.append(name)
-        return self.run("database", "create", name, *options).strip()
+        self.urls[name] = self.run("database", "create", name, *options).strip()
+        return self.urls[name]
 
     def add_client_machine(self, prefers):
         self.balancers.append(Balancer(self.site.add(f"client-{len(self.site.machines)}"), prefers))

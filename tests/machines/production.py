@@ -31,6 +31,8 @@ from .debian import Host, Terminal, isolate
 PAGE = (ROOT / "docs/production.md").read_text()
 # Recommended commands that change nothing, and so can be run at once.
 HARMLESS = r"catstore (status|help|database list|restore .*--list)|journalctl|systemctl status"
+# Messages whose command is for a case that does not arise, or that a later section answers.
+CONDITIONAL = r"if it is interrupted|no continuous backup"
 
 
 def sections():
@@ -143,8 +145,9 @@ class Reader:
     def read(self, host, text):
         for command in re.findall(self.quoted, text) + re.findall(self.bare, text):
             command = command.removeprefix("sudo ")
-            if command not in self.recommended:
-                self.recommended[command] = next(line for line in text.splitlines() if command in line)
+            message = next(line for line in text.splitlines() if command in line)
+            if command not in self.recommended and not re.search(CONDITIONAL, message):
+                self.recommended[command] = message
                 if re.match(HARMLESS, command):
                     self.type(host, f"sudo {command}")
 
@@ -312,6 +315,8 @@ class Year:
             yield
         self.wait_until_archived()
         self.backup_start = time.monotonic()
+        self.alpha.run("! runuser -u catstore cat /etc/catstore/backup.env")
+        self.alpha.run("! runuser -u catstore cat /proc/$(systemctl show --value -p MainPID catstore-backup)/environ")
 
     def get_alerts(self):
         yield
@@ -322,7 +327,7 @@ class Year:
         with self.unnoticed():
             yield
             self.wait_until_scraped()
-        groups = dict(re.findall(r"(?m)^(\w+) +\d+ +(\w+)", self.alpha.run("catstore database list")))
+        groups = dict(re.findall(r"(?m)^(\w+) +(\w+)", self.alpha.run("catstore database list")))
         assert groups["pages"] != groups["jobs"], groups
 
     def upgrade(self):
@@ -333,7 +338,8 @@ class Year:
             yield
         for host in self.servers:
             host.run("test /proc/$(systemctl show --value -p MainPID catstore)/exe -ef /usr/bin/catstore")
-        self.alpha.run("test /proc/$(systemctl show --value -p MainPID catstore-backup)/exe -ef /usr/bin/catstore")
+        archiver = "test /proc/$(systemctl show --value -p MainPID catstore-backup)/exe -ef /usr/bin/catstore && echo new"
+        wait_until("the archiver is new", lambda: any(host.run(f"{archiver} || true") for host in self.servers[:3]))
 
     def renew_certificates(self):
         old = set(map(self.certificate, self.servers))
@@ -392,7 +398,8 @@ class Year:
         self.wait_until_scraped()
 
         # Until the service has resumed, the status also offers two alternatives to it.
-        self.reader.type(self.alpha, "sudo systemctl stop catstore-backup")
+        for host in self.servers[:3]:
+            self.reader.type(host, "sudo systemctl stop catstore-backup")
         self.reader.type(self.alpha, "sudo catstore backup --end")
         by_hand = "catstore backup --follow s3://backups/catstore"
         Terminal(self.alpha.name).type(f"sudo {by_hand}")
