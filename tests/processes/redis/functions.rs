@@ -150,7 +150,7 @@ fn a_library_that_exceeds_a_limit_changes_nothing() {
     for (body, error) in [
         ("while true do end".to_owned(), "FUNCTION LOAD timeout"),
         ("local text = ('x'):rep(1e9)".to_owned(), "memory"),
-        (padding.repeat(2), "the library exceeds"),
+        (padding.repeat(5), "the library exceeds"),
         (format!("local i, text = 1 {register} {padding}"), "all libraries together"),
         (format!("local text = ('x'):rep(1e5) for i = 1, 20 do {register} end"), "all libraries together"),
     ] {

@@ -8,6 +8,7 @@ mod history;
 mod outages;
 mod proxy;
 mod undo;
+mod undo_deletions;
 mod undo_model;
 
 use catstore_harness::background::{Background, PATIENCE};

@@ -180,6 +180,32 @@ fn original_does_not_get_the_keys_of_a_drill_unasked() {
 
 #[test]
 #[ignore = "make test-all"]
+fn drill_leaves_the_original_its_last_chain() {
+    let env = TestEnv::new();
+    let [original, drill] = [(); 2].map(|()| env.server(&[]));
+    let repository = Repository::directory(&env);
+    archive(&repository, &original, &["--keep", "5s"]);
+    repository.restore(&["--master", &drill.address()]).assert_exit(0);
+    archive(&repository, &drill, &[]);
+    original.put("owner", "production");
+    let output = archive(&repository, &original, &[]);
+    let branch = output.split_once("as branch ").unwrap().1.split(',').next().unwrap();
+
+    // The drill goes on for longer than the retention, and expires a chain of its own.
+    let stopped_at = now();
+    wait_until("the drill has deleted a chain", || {
+        let is_late = now() > stopped_at + 10_000;
+        let mut archiver = repository.follow(&drill.address(), &["--new-base"]);
+        archiver.wait_for(&["a chain starts"]);
+        catstore_harness::sleep_ms(3000);
+        (is_late && archiver.output.text().contains("expired chain")).then_some(())
+    });
+    repository.restore(&["--branch", branch, "--master", &drill.address(), "--yes"]).assert_exit(0);
+    drill.assert_value("owner", "production");
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn restore_asks_if_a_database_may_have_had_another_owner() {
     let env = TestEnv::new();
     let server = env.server(&[]);

@@ -57,7 +57,7 @@ fn history_shows_writes_through_links_a_migration_and_a_flush() {
     let user = history(&["--key", "user:7", "--json"]).json();
     let changes = user["changes"].as_array().unwrap();
     let events: Vec<_> = changes.iter().map(|change| change["event"].as_str().unwrap()).collect();
-    assert_eq!(events, ["created", "changed", "changed", "changed", "fields expired", "changed", "flushed"]);
+    assert_eq!(events, ["created", "changed", "replaced", "changed", "fields expired", "changed", "flushed"]);
     assert_eq!(changes[1]["details"], json!([format!("from byte 984: \"{0}\" -> \"{0}y\"", "x".repeat(16))]));
     assert_eq!(changes[5]["details"], json!(["email: \"a\" -> \"b\""]));
     let any = history(&["--key", "any"]).text();

@@ -105,3 +105,47 @@ fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
     assert_eq!(repository.periods().len(), 1);
     assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains("verified 3 keys"));
 }
+
+/// `CATSTORE_TEST_ROUNDS` sets the number of kills.
+#[test]
+#[ignore = "make test-all"]
+fn archivers_on_several_machines_take_over_from_each_other() {
+    let cluster = Cluster::start();
+    let address = cluster.server.address();
+    let repository = Repository::any(&cluster.env);
+    let mut archivers = [(); 3].map(|()| repository.follow(&address, &[]));
+    let rounds: usize = std::env::var("CATSTORE_TEST_ROUNDS").map_or(3, |count| count.parse().unwrap());
+    let mut writes = 0;
+    for round in 0..=rounds {
+        // Like a service manager, start those again that have exited.
+        let active = wait_up_to(PATIENCE, "an archiver has taken over", || {
+            cluster.server.put(format!("key{writes}"), "value");
+            writes += 1;
+            for archiver in &mut archivers {
+                if let Some(status) = archiver.process.0.try_wait().unwrap() {
+                    assert!(matches!(status.code(), None | Some(4)), "{}", archiver.output.text());
+                    *archiver = repository.follow(&address, &[]);
+                }
+            }
+            archivers.iter().position(|archiver| archiver.output.text().contains("archiving cluster"))
+        });
+        if round == 0 || round == rounds {
+            repository.catch_up();
+        }
+        if round < rounds {
+            sleep_ms(round as u64 * 700 % 2500);
+            archivers[active].signal(Signal::KILL);
+            archivers[active].process.0.wait().unwrap();
+        }
+    }
+    assert_eq!(repository.periods().len(), 1);
+    assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains(&format!("{writes} keys")));
+
+    // On another machine, a directory with the same name would be another repository.
+    drop(archivers);
+    let elsewhere = Repository {
+        location: cluster.env.path("elsewhere").display().to_string(),
+        ..Repository::directory(&cluster.env)
+    };
+    assert!(elsewhere.follow(&address, &[]).assert_exit(2).contains("lacks that history"));
+}

@@ -57,7 +57,22 @@ fn undo_whole<T: Clone + PartialEq>(
     (result, false)
 }
 
-fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool) -> (Option<Key>, bool) {
+/// The keys that have existed at any time since the window, and those among them that were created or replaced.
+#[derive(Default)]
+struct Since {
+    seen: BTreeSet<String>,
+    recreated: BTreeSet<String>,
+}
+
+fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool, is_recreated: bool) -> (Option<Key>, bool) {
+    if let [before, after, Some(now)] = keys
+        && is_recreated
+    {
+        return (
+            Some(now.clone()),
+            before.is_some() && before != after && value_of(before) != value_of(Some(now)),
+        );
+    }
     if let [Some(before), Some(after), Some(now)] = keys
         && ["hash", "set", "zset"].contains(&now.value.key_type.as_str())
         && [before, after].iter().all(|key| key.value.key_type == now.value.key_type)
@@ -82,12 +97,13 @@ fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool) -> (Option<Key>, b
 }
 
 /// Asserts that an undo has turned the last of three `states` into `actual`. Returns the keys that have conflicts.
-fn check(states: [&Database; 3], seen_since: &BTreeSet<String>, actual: &Database) -> BTreeSet<String> {
+fn check(states: [&Database; 3], since: &Since, actual: &Database) -> BTreeSet<String> {
     let names: BTreeSet<&String> = states.into_iter().chain([actual]).flat_map(BTreeMap::keys).collect();
     let mut conflicts = BTreeSet::new();
     for name in names {
         let keys = states.map(|state| state.get(name));
-        let (expected, is_conflict) = undo_key(keys, seen_since.contains(name));
+        let (expected, is_conflict) =
+            undo_key(keys, since.seen.contains(name), since.recreated.contains(name));
         if expected.as_ref() != actual.get(name) {
             let [before, after, now, expected, actual] =
                 [keys[0], keys[1], keys[2], expected.as_ref(), actual.get(name)]
@@ -194,9 +210,9 @@ impl Application {
         }
     }
 
-    /// Makes `count` random writes, which may fail. Returns the keys that have existed meanwhile.
-    fn write(&mut self, rng: &mut Rng, count: usize) -> BTreeSet<String> {
-        let mut seen = BTreeSet::new();
+    /// Makes `count` random writes, which may fail.
+    fn write(&mut self, rng: &mut Rng, count: usize) -> Since {
+        let mut since = Since::default();
         for _ in 0..count {
             let tag = rng.below(TAGS);
             let types = [(); 2].map(|()| TYPES[rng.below(6) as usize]);
@@ -238,14 +254,24 @@ impl Application {
                 (7..=9, _) => format!("ZREM {key} {name}"),
                 _ => format!("ZADD {key} {value}.5 {name}"),
             };
+            let existed = keys.each_ref().map(|key| self.run(&format!("EXISTS {key}")) == ["1"]);
             self.redis.pipeline(&commands.split(';').collect::<Vec<_>>());
-            for key in keys {
+            if existed[0] && commands.contains("MOVE") {
+                since.recreated.insert(key.clone());
+            } else if existed[0]
+                && key != other
+                && (commands.starts_with("RENAME") || commands.starts_with("COPY"))
+            {
+                since.recreated.insert(other.clone());
+            }
+            for (key, existed) in keys.into_iter().zip(existed) {
                 if self.run(&format!("EXISTS {key}")) == ["1"] {
-                    seen.insert(key);
+                    since.recreated.extend((!existed).then(|| key.clone()));
+                    since.seen.insert(key);
                 }
             }
         }
-        seen
+        since
     }
 
     /// Sets a raced string and a raced field, and returns their previous values.
