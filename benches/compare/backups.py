@@ -30,7 +30,7 @@ class RestorableCatstore(Catstore):
     def back_up(self, path):
         def has_period():
             time.sleep(0.5)
-            return re.search(r"^\d{4}-", run(CATSTORE, "restore", "--list", path), re.MULTILINE)
+            return re.search(r"^\d{4}-", run(CATSTORE, "restore", "list", path), re.MULTILINE)
 
         self.spawn([CATSTORE, "backup", "--follow", path, "--master", self.port])
         self.wait_until("the backup is complete", has_period, TIMEOUT_SECONDS)

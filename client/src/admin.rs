@@ -2,7 +2,7 @@
 
 use crate::api::{
     BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, NodeState, Plan, PromoteReply,
-    PromoteRequest, RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
+    ClusterSettings, PromoteRequest, RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -208,6 +208,15 @@ impl Client {
     /// Returns [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn rebalance(&self, request: RebalanceRequest) -> Result<Plan> {
         self.change_topology("/admin/rebalance", &request, request.dry_run)
+    }
+
+    /// Changes the settings that `change` names, and returns all of them. The request is idempotent.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::NoQuorum`] if the masters have no leader.
+    pub fn change_settings(&self, change: ClusterSettings) -> Result<ClusterSettings> {
+        self.change_topology("/admin/settings", &change, change == ClusterSettings::default())
     }
 
     /// Removes a worker from its group, or migrates all slots away from a group and then removes the group.

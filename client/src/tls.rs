@@ -125,10 +125,10 @@ pub fn handshake_error(error: &rustls::Error) -> Error {
     use rustls::Error::{InvalidCertificate, InvalidMessage};
     use webpki::Error::{CaUsedAsEndEntity, UnsupportedCertVersion};
     const SAN_HINT: &str = "issue it with the extension subjectAltName=DNS:NAME,IP:ADDRESS, \
-        or use `catstore token --tls NAME`";
+        or use `catstore token tls NAME`";
     let (detail, hint) = match error {
         InvalidCertificate(ExpiredContext { .. }) => {
-            ("its certificate has expired".into(), "renew it with `catstore token --tls NAME`")
+            ("its certificate has expired".into(), "renew it with `catstore token tls NAME`")
         }
         InvalidCertificate(UnknownIssuer | BadSignature) => (
             "its certificate was issued by another authority".into(),
@@ -140,7 +140,7 @@ pub fn handshake_error(error: &rustls::Error) -> Error {
         InvalidCertificate(Other(reason)) if reason.0.downcast_ref() == Some(&CaUsedAsEndEntity) => (
             "its certificate is marked as a CA (CA:TRUE), so it cannot identify a server".into(),
             "run `openssl req -x509` with `-addext basicConstraints=critical,CA:FALSE -addext \
-             subjectAltName=DNS:NAME,IP:ADDRESS`, or use `catstore token --tls NAME`",
+             subjectAltName=DNS:NAME,IP:ADDRESS`, or use `catstore token tls NAME`",
         ),
         InvalidCertificate(Other(reason)) if reason.0.downcast_ref() == Some(&UnsupportedCertVersion) => {
             ("its certificate is X.509 version 1, which is not supported".into(), SAN_HINT)
@@ -168,7 +168,7 @@ pub fn handshake_error(error: &rustls::Error) -> Error {
         InvalidMessage(_) => ("it does not speak TLS".into(), "start it with --tls-cert, or omit --ca"),
         _ => (
             format!("TLS failed: {error}"),
-            "inspect its certificate, or create a new one with `catstore token --tls NAME`",
+            "inspect its certificate, or create a new one with `catstore token tls NAME`",
         ),
     };
     Error::new(ErrorCode::Unreachable, detail).hint(hint)

@@ -27,7 +27,7 @@ pub use exit::main;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;
-use admin::{activity, database, maintenance, rebalance, status, token, verify};
+use admin::{activity, database, maintenance, rebalance, settings, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, usage, watch};
@@ -123,6 +123,8 @@ pub enum CliCommand {
     /// Restarts its group from that replica, which may lose acknowledged writes. If the masters have lost their quorum
     /// too, the server replaces them. Without --accept-data-loss, only reports what may be lost.
     Promote(maintenance::PromoteArgs),
+    /// Show or change the settings of the whole cluster
+    Settings(settings::Args),
     /// Distribute the data evenly across groups
     Rebalance(rebalance::Args),
     /// Remove a server, a worker or a group
@@ -146,7 +148,7 @@ pub enum CliCommand {
     /// Copy the keys of Redis or Valkey, from a server or its files
     ///
     /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without downtime, run
-    /// it with --follow, and then once more with --cut-over. Whatever cannot be imported is reported on standard error.
+    /// it with --follow, and then run `catstore import cut-over`. Whatever cannot be imported is reported on standard error.
     /// The exit code is then 4.
     Import(import::Args),
     /// Write the keys to an RDB file that Redis and Valkey load
@@ -185,7 +187,10 @@ impl Cli {
     /// Returns clap's error for invalid usage, and for `--help` and `--version`.
     pub fn parse_args() -> Result<Cli, clap::Error> {
         match ignore_unset_env(Cli::command()).try_get_matches() {
-            Ok(matches) => Cli::from_arg_matches(&matches),
+            Ok(matches) => {
+                reject_late_verb(&matches)?;
+                Cli::from_arg_matches(&matches)
+            }
             // Parse again with all of the help, which also lists the environment variables that were ignored above.
             Err(error) if help::is_requested(&error) => {
                 Cli::from_arg_matches(&help::command().try_get_matches()?)
@@ -220,6 +225,7 @@ impl Cli {
             CliCommand::Top(args) => args.run(),
             CliCommand::Slowlog(args) => args.run(),
             CliCommand::Promote(args) => args.run(),
+            CliCommand::Settings(args) => args.run(),
             CliCommand::Rebalance(args) => args.run(),
             CliCommand::Drain(args) => args.run(),
             CliCommand::Verify(args) => args.run(),
@@ -265,6 +271,7 @@ impl Cli {
             CliCommand::Top(args) => args.json,
             CliCommand::Slowlog(args) => args.json,
             CliCommand::Promote(args) => args.json,
+            CliCommand::Settings(args) => args.json,
             CliCommand::Verify(args) => args.json,
             CliCommand::Undo(args) => args.json,
             CliCommand::Bench(args) => args.json,
@@ -276,6 +283,19 @@ impl Cli {
 
 fn ignore_unset_env(command: clap::Command) -> clap::Command {
     command.mut_args(options::ignore_unset_env).mut_subcommands(ignore_unset_env)
+}
+
+/// Fails if a subcommand was taken for an argument. `catstore backup --master 3000 end` must not write the file `end`.
+fn reject_late_verb(matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+    let Some((name, arguments)) = matches.subcommand() else { return Ok(()) };
+    let mut cli = Cli::command();
+    let Some(command) = cli.find_subcommand(name) else { return Ok(()) };
+    let positionals = command.get_positionals().filter_map(|arg| arguments.get_raw(arg.get_id().as_str()));
+    let Some(verb) = positionals.flatten().find(|word| command.find_subcommand(word).is_some()) else {
+        return Ok(());
+    };
+    let message = format!("put the options after `catstore {name} {}`", verb.display());
+    Err(cli.error(ErrorKind::InvalidSubcommand, message))
 }
 
 /// If `error` reports an option that other tools use to select a server, adds a tip about `--master`.

@@ -444,6 +444,28 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
 }
 
+/// Parses `--dead-after` into milliseconds.
+pub fn parse_dead_after(text: &str) -> Result<u64, String> {
+    // Detecting a failure takes several missed heartbeats.
+    const MIN: Duration = Duration::from_secs(5);
+    let duration = parse_duration(text)?;
+    if duration < MIN {
+        return Err(format!("expected at least {MIN:?}"));
+    }
+    Ok(duration.as_millis() as u64)
+}
+
+/// Parses `--move-rate` into bytes per second, or 0 for `auto`.
+pub fn parse_move_rate(text: &str) -> Result<u64, String> {
+    if text == "auto" {
+        return Ok(0);
+    }
+    match parse_size(text)? {
+        0 => Err("expected at least 1; `catstore settings --rebalance off` stops automatic moves".to_owned()),
+        rate => Ok(rate as u64),
+    }
+}
+
 fn parse_command_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
     (1..=60).contains(&timeout.as_secs()).then_some(timeout).ok_or_else(|| "expected 1s to 60s".to_owned())

@@ -56,7 +56,7 @@ class Deployment:
         self.servers, self.balancers, self.databases = [], [], []
         self.machines = {name: site.add(name) for name in NAMES}
         self.groups_added = 0
-        run(BINARY, "token", "--tls", ",".join(NAMES), "--san", "cats", cwd=self.directory)
+        run(BINARY, "token", "tls", ",".join(NAMES), "--san", "cats", cwd=self.directory)
         with open("/etc/hosts", "a") as hosts:
             hosts.write("127.0.0.1 cats\n")
         self.ca = self.directory / "catstore-ca.pem"

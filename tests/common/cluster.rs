@@ -31,9 +31,9 @@ impl Cluster {
     /// Returns a server that forwards every request. The first call starts it.
     pub fn gateway(&self) -> &Node {
         self.gateway.get_or_init(|| {
-            // `catstore rebalance` turns automatic rebalancing on, which would give the gateway slots.
+            // Automatic rebalancing would give the gateway slots.
             let tokens = self.server.spec.option("--token-file");
-            let mut args = vec!["rebalance", "--auto", "off"];
+            let mut args = vec!["settings", "--rebalance", "off"];
             args.extend(tokens.iter().flat_map(|file| ["--token-file", file]));
             self.run(&args).assert_exit(0);
             self.add_group()

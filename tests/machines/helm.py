@@ -142,7 +142,7 @@ def check_ports(objects, machine, container):
 
 def run_pods(objects):
     with Site() as site:
-        run(BINARY, "token", "--tls", "catstore.default.svc", "--san", f"*.{DOMAIN}", cwd=site.directory)
+        run(BINARY, "token", "tls", "catstore.default.svc", "--san", f"*.{DOMAIN}", cwd=site.directory)
         files = {"tls.crt": "catstore.default.svc.pem", "tls.key": "catstore.default.svc.key", "ca.crt": "catstore-ca.pem"}
         secrets = {"certificates": {key: (site.directory / file).read_bytes() for key, file in files.items()}}
         for secret in [each for each in objects if each["kind"] == "Secret"]:

@@ -30,7 +30,7 @@ from .debian import Host, Terminal, isolate
 
 PAGE = (ROOT / "docs/production.md").read_text()
 # Recommended commands that change nothing, and so can be run at once.
-HARMLESS = r"catstore (status|help|database list|restore .*--list)|journalctl|systemctl status"
+HARMLESS = r"catstore (status|help|database list|restore list)|journalctl|systemctl status"
 # Messages whose command is for a case that does not arise, or that a later section answers.
 CONDITIONAL = r"if it is interrupted|no continuous backup"
 
@@ -62,7 +62,7 @@ def start_bucket(site, binary):
     """Serves the bucket of the page, and returns the certificate of its CA."""
     env = dict(re.findall(r"(?m)^(AWS_\w+)=(.*)", PAGE))
     machine = site.add("s3.example.com")
-    run(binary, "token", "--tls", machine.name, cwd=machine.home)
+    run(binary, "token", "tls", machine.name, cwd=machine.home)
     options = ["-s3", "-s3.port=443", f"-s3.cert.file={machine.name}.pem", f"-s3.key.file={machine.name}.key"]
     options += ["-dir=.", f"-ip={machine.ip}", "-master.volumeSizeLimitMB=64", "-volume.max=32", "-s3.port.iceberg=0"]
     # SeaweedFS leaves sockets with fixed names in /tmp, so it gets its own, which may hide the program.
@@ -234,7 +234,7 @@ class Year:
         now = time.time()
 
         def is_archived():
-            moments = re.findall(r"(?m)\d{4}-\S+Z$", self.alpha.run("catstore restore s3://backups/catstore --list"))
+            moments = re.findall(r"(?m)\d{4}-\S+Z$", self.alpha.run("catstore restore list s3://backups/catstore"))
             return any(datetime.fromisoformat(moment).timestamp() > now for moment in moments)
 
         wait_until("the backup has reached the present", is_archived)
@@ -400,7 +400,7 @@ class Year:
         # Until the service has resumed, the status also offers two alternatives to it.
         for host in self.servers[:3]:
             self.reader.type(host, "sudo systemctl stop catstore-backup")
-        self.reader.type(self.alpha, "sudo catstore backup --end")
+        self.reader.type(self.alpha, "sudo catstore backup end")
         by_hand = "catstore backup --follow s3://backups/catstore"
         Terminal(self.alpha.name).type(f"sudo {by_hand}")
         self.wait_until_archived()

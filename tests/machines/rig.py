@@ -63,7 +63,7 @@ class Rig:
         self.numbers = itertools.count()
         self.servers = []
         files = site.directory
-        run(binary, "token", "--tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
+        run(binary, "token", "tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
         run("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/slow_fsync.c")
         self.token = (files / "catstore-token").read_text().split()[-1]
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -257,12 +257,12 @@ class Archiver(Host):
 
     def branch(self):
         """Returns the ID of the newest branch, which a restore asks for after a promotion or a rollback."""
-        return re.findall(r", branch (\w+)", self.rig.must([], "restore", self.repository, "--list"))[-1]
+        return re.findall(r", branch (\w+)", self.rig.must([], "restore", "list", self.repository))[-1]
 
     def restorable_until(self):
         """Returns the last moment that can be restored, in seconds since 1970."""
         self.keep_running()
-        moments = re.findall(r"(?m)\d{4}-\S+Z$", self.rig.must([], "restore", self.repository, "--list"))
+        moments = re.findall(r"(?m)\d{4}-\S+Z$", self.rig.must([], "restore", "list", self.repository))
         return datetime.fromisoformat(moments[-1].replace("Z", "+00:00")).timestamp() if moments else 0
 
 

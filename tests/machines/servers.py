@@ -19,7 +19,7 @@ NAMES = ["alpha", "beta", "gamma"]
 class Cluster(Site):
     def __init__(self):
         super().__init__()
-        run(BINARY, "token", "--tls", "alpha,beta,gamma,delta", "--san", "cats", cwd=self.directory)
+        run(BINARY, "token", "tls", "alpha,beta,gamma,delta", "--san", "cats", cwd=self.directory)
         self.env = {
             "CATSTORE_TOKEN_FILE": f"{self.directory}/catstore-token",
             "CATSTORE_CA": f"{self.directory}/catstore-ca.pem",

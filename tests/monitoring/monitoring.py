@@ -212,7 +212,7 @@ def test_alerts():
         run_load(cluster, prometheus)
         check_queries(prometheus)
         archiver.kill()
-        subprocess.run([*backup, "--end"], check=True)
+        subprocess.run([BINARY, "backup", "end", "--master", str(cluster.nodes[0].port)], check=True)
         assert_equal(cluster.check(), 0)
 
         cluster.nodes[0].kill()

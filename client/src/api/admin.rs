@@ -62,8 +62,21 @@ pub struct RebalanceRequest {
     pub dry_run: bool,
     /// Allows slots to move to groups with fewer voters.
     pub accept_fewer_copies: bool,
-    /// Enables or disables automatic rebalancing. Disabling it also cancels migrations where possible.
-    pub auto: Option<bool>,
+}
+
+/// The body of `POST /admin/settings`, which changes the settings of the whole cluster. A field that is `None` keeps its value.
+/// The reply has the same type, with the new value of every field.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClusterSettings {
+    /// The size of the groups that workers form if they name no group.
+    pub replicas: Option<u32>,
+    /// How long a voter may be down before a learner replaces it, in milliseconds.
+    pub dead_after_ms: Option<u64>,
+    /// Whether data moves by itself. Turning this off also cancels such migrations where possible.
+    pub rebalance: Option<bool>,
+    /// Maximum bandwidth of a migration, in bytes per second. 0 means half of the achievable rate.
+    pub move_rate: Option<u64>,
 }
 
 /// The body of `POST /admin/drain`, which dissolves a group after migrating its slots away, or removes one

@@ -25,7 +25,7 @@ mod view;
 
 pub use activity::{Cause, Load, Phases, Sender, SlowLog, SlowRequest, Subject, Top, TopRow};
 pub use admin::{
-    BackupView, DrainReply, DrainRequest, Obstacle, Plan, PlannedMigration, PromoteReply, PromoteRequest,
+    BackupView, ClusterSettings, DrainReply, DrainRequest, Obstacle, Plan, PlannedMigration, PromoteReply, PromoteRequest,
     RebalanceRequest, RecoverRequest,
 };
 pub use changed_key::{ChangedKey, WatchReset};

@@ -128,7 +128,7 @@ impl Draft<'_> {
                 (target, format!("group {target} needs {needed} before it receives slots"), advice)
             }
             Refusal::Draining { target } => {
-                let advice = format!("to keep that group: catstore drain --group {target} --undo");
+                let advice = format!("to keep that group: catstore drain cancel {target}");
                 (target, format!("group {target} is draining"), vec![advice])
             }
             Refusal::NoLeader { target } => {
@@ -144,7 +144,7 @@ impl Draft<'_> {
                 format!("database set {} --unpin", self.topology.database_label(database))
             }
             Goal::Place(_) => "database set 0 --spread".to_owned(),
-            Goal::Drain(group) => format!("drain --group {group} --undo"),
+            Goal::Drain(group) => format!("drain cancel {group}"),
             Goal::Fill(_) => return None,
         };
         Some(format!("or give up: catstore {command}"))

@@ -38,7 +38,7 @@ pub use recover::{RecoveredTopology, recover};
 
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
-use crate::api::{
+use crate::api::{ClusterSettings, 
     ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry, NodeKind, RemovalReason,
     SlotSet, short_name,
 };
@@ -98,6 +98,30 @@ pub struct Settings {
     pub notify_flags: u16,
     /// See [`ClusterView::awaits_restore`].
     pub awaits_restore: bool,
+}
+
+impl Settings {
+    /// Returns these settings with the values that `change` names.
+    pub fn with(self, change: ClusterSettings) -> Settings {
+        let move_rate = change.move_rate.or(self.move_rate);
+        Settings {
+            replicas: change.replicas.unwrap_or(self.replicas),
+            dead_after_ms: change.dead_after_ms.unwrap_or(self.dead_after_ms),
+            rebalance: change.rebalance.unwrap_or(self.rebalance),
+            move_rate: move_rate.filter(|rate| *rate > 0),
+            ..self
+        }
+    }
+
+    /// Returns the settings that `catstore settings` shows.
+    pub fn describe(self) -> ClusterSettings {
+        ClusterSettings {
+            replicas: Some(self.replicas),
+            dead_after_ms: Some(self.dead_after_ms),
+            rebalance: Some(self.rebalance),
+            move_rate: Some(self.move_rate.unwrap_or(0)),
+        }
+    }
 }
 
 impl Default for Settings {

@@ -232,14 +232,14 @@ impl Topology {
                     self.arguments(may_return)
                 ),
                 format!(
-                    "start them (a server may be empty), or wait until they have been down for {} s (the masters' --dead-after)",
+                    "start them (a server may be empty), or wait until they have been down for {} s (see `catstore settings`)",
                     self.settings.dead_after_ms / 1000
                 ),
             );
         }
         let note = format!(
             "group {group} was reset: all of its previous keys are lost; with a continuous backup, \
-             `catstore restore --list` says how to bring them back"
+             `catstore restore list` says how to bring them back"
         );
         Ok(GroupAssignment { resets_group: true, note: Some(note), ..assignment })
     }

@@ -422,7 +422,7 @@ impl Topology {
         match group {
             Some(group) if self.group(group).draining => reject(
                 format!("group {group} ({name}) is draining"),
-                format!("use another --group, or run `catstore drain --group {group} --undo`"),
+                format!("use another --group, or run `catstore drain cancel {group}`"),
             ),
             group => Ok(GroupAssignment { group, ..GroupAssignment::default() }),
         }
@@ -470,7 +470,7 @@ impl Topology {
         if self.group(group).draining {
             return reject(
                 format!("group {group} of worker {source} is draining"),
-                format!("clone a worker of another group, or run `catstore drain --group {group} --undo`"),
+                format!("clone a worker of another group, or run `catstore drain cancel {group}`"),
             );
         }
         Ok(GroupAssignment { group: Some(group), ..GroupAssignment::default() })

@@ -1,4 +1,4 @@
-//! The private CA of `catstore token --tls`, which lives in the directory of the token file.
+//! The private CA of `catstore token tls`, which lives in the directory of the token file.
 
 use super::token::{SECRET_MODE, write_file};
 use crate::cmd::installed::InstalledCluster;

@@ -32,8 +32,10 @@ pub enum Command {
     List(CommonArgs),
     /// Change some settings of a database, and keep the others
     Set(SetArgs),
-    /// List, add or revoke the tokens of a database
+    /// List the tokens of a database, or add one
     Token(TokenArgs),
+    /// Revoke a token of a database, and close its connections
+    Revoke(RevokeArgs),
     /// Revoke the tokens of a database, and delete its keys and settings
     Drop(DropArgs),
 }
@@ -128,9 +130,19 @@ pub struct TokenArgs {
     /// Let the new token only read
     #[arg(long, requires = "name")]
     read_only: bool,
-    /// Revoke the token with this name, and close its connections
-    #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with_all = ["name", "read_only"])]
-    revoke: Option<String>,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database revoke`.
+#[derive(Debug, clap::Args)]
+pub struct RevokeArgs {
+    /// Name or number of the database
+    #[arg(value_name = "DATABASE", value_parser = parse_database)]
+    database: String,
+    /// Name of the token
+    #[arg(value_name = "NAME", value_parser = parse_name)]
+    name: String,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -197,6 +209,7 @@ impl Command {
             }
             Command::Set(args) => args.run(client),
             Command::Token(args) => args.run(client),
+            Command::Revoke(args) => args.run(client),
             Command::Drop(args) => args.run(client),
         }
     }
@@ -207,6 +220,7 @@ impl Command {
             | Command::List(common)
             | Command::Set(SetArgs { common, .. })
             | Command::Token(TokenArgs { common, .. })
+            | Command::Revoke(RevokeArgs { common, .. })
             | Command::Drop(DropArgs { common, .. }) => common,
         }
     }
@@ -434,14 +448,6 @@ impl TokenArgs {
                 client.create_token(number, &NewToken { name, read_only: self.read_only, secret: None })?;
             return self.common.print_token(client, contact, issued);
         }
-        if let Some(name) = self.revoke {
-            let unconfirmed = client.revoke_token(number, &name)?;
-            warn_of_unconfirmed(&unconfirmed, "accept the token");
-            let document = json!({ "number": number, "revoked": name, "unconfirmed": unconfirmed });
-            return self
-                .common
-                .print(&document, &format!("revoked token {name} of database {}\n", self.database));
-        }
         let list = client.tokens(number)?;
         for address in &list.unreachable {
             output::eprint_line(format!("warning: {address} did not answer, so its uses are missing"));
@@ -452,6 +458,17 @@ impl TokenArgs {
             format!("{name}\t{role}\t{}", last_used_ms.map_or_else(unused, text::format_time))
         });
         self.common.print(&list, &text::format_table("TOKEN\tROLE\tLAST USE", &[], rows))
+    }
+}
+
+impl RevokeArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        let RevokeArgs { database, name, common } = self;
+        let number = client.describe_database(&database)?.database.number;
+        let unconfirmed = client.revoke_token(number, &name)?;
+        warn_of_unconfirmed(&unconfirmed, "accept the token");
+        let document = json!({ "number": number, "revoked": name, "unconfirmed": unconfirmed });
+        common.print(&document, &format!("revoked token {name} of database {database}\n"))
     }
 }
 

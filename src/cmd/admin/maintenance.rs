@@ -218,7 +218,7 @@ impl PromoteArgs {
         self.print(&done, format!("group {} is available again, with the data of {label}", done.group))?;
         if has_backup {
             output::eprint_line(
-                "once the archiver has resumed, `catstore restore --list` says whether the backup has later \
+                "once the archiver has resumed, `catstore restore list` says whether the backup has later \
                  writes, and how to bring them back",
             );
         }

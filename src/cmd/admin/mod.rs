@@ -3,10 +3,11 @@
 pub mod activity;
 mod authority;
 pub mod database;
-mod database_table;
+pub mod database_table;
 pub mod maintenance;
 mod member;
 pub mod rebalance;
+pub mod settings;
 pub mod status;
 pub mod token;
 pub mod verify;

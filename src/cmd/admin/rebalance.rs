@@ -18,9 +18,6 @@ pub struct Args {
     /// Allow moving slots to groups with fewer voters, which reduces fault tolerance
     #[arg(long)]
     accept_fewer_copies: bool,
-    /// Enable (the default) or disable automatic rebalancing; `off` also cancels running migrations
-    #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with = "dry_run")]
-    auto: Option<String>,
     /// Return without waiting for the migrations to finish
     #[arg(long)]
     no_wait: bool,
@@ -30,7 +27,10 @@ pub struct Args {
 
 /// Arguments of `catstore drain`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct DrainArgs {
+    #[command(subcommand)]
+    verb: Option<DrainVerb>,
     /// Server or worker to remove from its group; the other replicas keep the data
     #[arg(value_name = "NAME|IDX", required_unless_present = "group", conflicts_with = "group")]
     member: Option<String>,
@@ -43,9 +43,6 @@ pub struct DrainArgs {
     /// Show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Cancel the drain of --group and its running migration; the group keeps its remaining data
-    #[arg(long, requires = "group", conflicts_with = "dry_run")]
-    undo: bool,
     /// Return without waiting for the drain to finish
     #[arg(long)]
     no_wait: bool,
@@ -53,23 +50,29 @@ pub struct DrainArgs {
     client: ClientArgs,
 }
 
+#[derive(Debug, clap::Subcommand)]
+enum DrainVerb {
+    /// Cancel the drain of a group and its running migration; the group keeps its remaining data
+    Cancel {
+        /// The group, by name or index
+        #[arg(value_name = "GROUP")]
+        group: String,
+        #[command(flatten)]
+        client: ClientArgs,
+    },
+}
+
 impl Args {
     /// Prints the plan and waits for its migrations to finish.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
-        let auto = self.auto.map(|auto| auto == "on");
-        let dry_run = self.dry_run;
-        let accept_fewer_copies = self.accept_fewer_copies;
-        let request = RebalanceRequest { dry_run, accept_fewer_copies, auto };
+        let request = RebalanceRequest { dry_run: self.dry_run, accept_fewer_copies: self.accept_fewer_copies };
         let mut plan = client.rebalance(request)?;
-        if auto == Some(false) {
-            return output::write(b"automatic rebalancing is disabled\n");
-        }
         output::write(describe(&plan).as_bytes())?;
         if self.dry_run || self.no_wait || is_complete(&plan) {
             return Ok(());
         }
-        let poll = RebalanceRequest { dry_run: true, auto: None, ..request };
+        let poll = RebalanceRequest { dry_run: true, ..request };
         progress::poll_until_done(|| {
             plan = client.rebalance(poll)?;
             let has_ended = !plan.is_rebalancing && plan.running.is_empty();
@@ -86,19 +89,17 @@ impl Args {
 impl DrainArgs {
     /// Prints the plan and waits for the drain to finish.
     pub fn run(self) -> Result<()> {
+        if let Some(DrainVerb::Cancel { group, client }) = &self.verb {
+            return cancel_drain(&client.connect()?, group);
+        }
         let client = self.client.connect()?;
-        let DrainArgs { member, group, dry_run, undo, accept_fewer_copies, .. } = self;
+        let DrainArgs { member, group, dry_run, accept_fewer_copies, .. } = self;
         let index = member.map(|text| member::find(&client, &text)).transpose()?;
         let label = index.map(|index| member::label(&client.cached_view(), index));
         let group = group.map(|group| find_group(&client, &group)).transpose()?;
-        let request = DrainRequest { index, group, dry_run, undo, accept_fewer_copies };
+        let request = DrainRequest { index, group, dry_run, undo: false, accept_fewer_copies };
         let reply = client.drain(request)?;
         let group = reply.group;
-        if undo {
-            let running = reply.plan.running.iter().filter(|status| status.task.from == group);
-            let lines: String = running.map(|status| progress::format_migration(status) + "\n").collect();
-            return output::write(format!("{lines}group {group} keeps its slots\n").as_bytes());
-        }
         let (intent, done) = match label {
             Some(label) => (
                 format!(
@@ -133,6 +134,14 @@ impl DrainArgs {
         }
         output::write(done.as_bytes())
     }
+}
+
+fn cancel_drain(client: &Client, group: &str) -> Result<()> {
+    let group = find_group(client, group)?;
+    let reply = client.drain(DrainRequest { group: Some(group), undo: true, ..DrainRequest::default() })?;
+    let running = reply.plan.running.iter().filter(|status| status.task.from == group);
+    let lines: String = running.map(|status| progress::format_migration(status) + "\n").collect();
+    output::write(format!("{lines}group {group} keeps its slots\n").as_bytes())
 }
 
 /// Returns the index of the group that `text` identifies by index or name.

@@ -622,7 +622,7 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     let mut line = if !silent.is_empty() {
         let groups = silent.join(", ");
         format!(
-            "continuous backup: its age is unknown while group {groups} is down; see `catstore restore --list`"
+            "continuous backup: its age is unknown while group {groups} is down; see `catstore restore list`"
         )
     } else if archives().all(|archive| archive.is_some_and(|archive| archive.is_restorable)) {
         format!("continuous backup: restorable up to {age} ago")
@@ -633,7 +633,7 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
     line.extend(gaps.map(|gaps| format!("; it has had {}", text::pluralize(gaps, "gap"))));
     line.extend(
         (age_ms > STALE_MS && groups.iter().all(|group| !group.has_slots() || group.leader.is_some()))
-            .then_some("; check `catstore backup --follow`, or end it with `catstore backup --end`"),
+            .then_some("; check `catstore backup --follow`, or end it with `catstore backup end`"),
     );
     if let Some(problem) = archives().flatten().find_map(|archive| archive.problem.as_ref()) {
         line += &format!("\nthe archiver is failing: {}", text::sanitize(problem));

@@ -15,7 +15,10 @@ pub(super) const SECRET_MODE: u32 = 0o600;
 
 /// Arguments of `catstore token`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
     /// Token file of the cluster; created with one admin token if it does not exist
     #[arg(value_name = "FILE", default_value = "catstore-token")]
     file: PathBuf,
@@ -28,58 +31,81 @@ pub struct Args {
     /// Write the token to a new file with mode 0600 instead of printing it
     #[arg(short, long, value_name = "CLIENT_FILE", requires = "role")]
     output: Option<PathBuf>,
-    /// Create or renew NAME.pem and NAME.key next to FILE for each host name or IP address. The certificates
-    /// are signed by the CA in catstore-ca.pem
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', conflicts_with = "role")]
-    #[arg(value_parser = parse_host)]
-    tls: Vec<String>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Create or renew certificates, which the CA in catstore-ca.pem signs
+    ///
+    /// The first run also creates the CA, and a token file with one admin token.
+    Tls(TlsArgs),
+}
+
+/// Arguments of `catstore token tls`.
+#[derive(Debug, clap::Args)]
+struct TlsArgs {
+    /// Host names or IP addresses. Each gets NAME.pem and NAME.key
+    #[arg(value_name = "NAME,…", required = true, value_delimiter = ',', value_parser = parse_host)]
+    hosts: Vec<String>,
+    /// Token file of the cluster. The CA and the certificates are next to it
+    #[arg(long, value_name = "FILE", default_value = "catstore-token")]
+    file: PathBuf,
     /// Add these names to every certificate, now and later: a name that all nodes share, or a wildcard such as *.db.example.com
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tls", value_parser = parse_shared_name)]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_shared_name)]
     san: Vec<String>,
     /// Remove names that --san has added. Otherwise, a renewed certificate keeps all its names
-    #[arg(long, value_name = "NAME,…", value_delimiter = ',', requires = "tls", value_parser = parse_shared_name)]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_shared_name)]
     drop_san: Vec<String>,
     /// Replace catstore-ca.key with a new CA, and add that to catstore-ca.pem. Install that file on every node and client
     /// before the new certificates
-    #[arg(long, requires = "tls")]
+    #[arg(long)]
     new_ca: bool,
 }
 
-impl Args {
-    /// Creates the requested tokens and certificates.
-    pub fn run(self) -> Result<()> {
+impl TlsArgs {
+    fn run(self) -> Result<()> {
         let request = Request {
             token_file: &self.file,
-            hosts: &self.tls,
+            hosts: &self.hosts,
             added_names: &self.san,
             dropped_names: &self.drop_san,
             new_ca: self.new_ca,
         };
         // A cluster that has a CA also has its admin token, even if that is not here.
         let has_cluster = self.new_ca || request.sign_of_ca().is_some();
-        if !self.tls.is_empty() {
-            request.issue()?;
-            if has_cluster {
-                return Ok(());
-            }
+        request.issue()?;
+        if has_cluster {
+            return Ok(());
         }
         if !self.file.exists() {
-            if has_cluster && self.role.is_some() {
+            create_token_file(&self.file)?;
+        }
+        print_path(&self.file)
+    }
+}
+
+impl Args {
+    /// Creates the requested tokens or certificates.
+    pub fn run(self) -> Result<()> {
+        if let Some(Verb::Tls(args)) = self.verb {
+            return args.run();
+        }
+        let Some(role) = &self.role else {
+            if self.file.exists() {
+                let detail = format!("{} already exists", self.file.display());
+                return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
+            }
+            create_token_file(&self.file)?;
+            return print_path(&self.file);
+        };
+        if !self.file.exists() {
+            let request = Request { token_file: &self.file, hosts: &[], added_names: &[], dropped_names: &[], new_ca: false };
+            if request.sign_of_ca().is_some() {
                 return Err(Error::new(ErrorCode::Usage, format!("{} does not exist", self.file.display()))
                     .hint("name the cluster's token file as the first argument, or run this command in its directory"));
             }
-            write_file(&self.file, &format!("{}\n", new_token()?), SECRET_MODE, true)?;
-        } else if self.role.is_none() && self.tls.is_empty() {
-            let detail = format!("{} already exists", self.file.display());
-            return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
+            create_token_file(&self.file)?;
         }
-        let Some(role) = &self.role else {
-            output::eprint_if_terminal(
-                "pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:",
-            );
-            let path = std::path::absolute(&self.file).unwrap_or(self.file);
-            return output::write(format!("{}\n", path.display()).as_bytes());
-        };
         let name = self.name.map(|name| format!(" {NAME_FIELD}{name}")).unwrap_or_default();
         let line = format!("{role} {}{name}\n", new_token()?);
         // Prepare the destination first, so that a failure does not leave an unused token in the token file.
@@ -102,6 +128,16 @@ impl Args {
             None => output::write(line.as_bytes()),
         }
     }
+}
+
+fn create_token_file(path: &Path) -> Result<()> {
+    write_file(path, &format!("{}\n", new_token()?), SECRET_MODE, true)
+}
+
+fn print_path(token_file: &Path) -> Result<()> {
+    output::eprint_if_terminal("pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:");
+    let path = std::path::absolute(token_file).unwrap_or_else(|_| token_file.to_owned());
+    output::write(format!("{}\n", path.display()).as_bytes())
 }
 
 /// Removes group and world access if standard output is a regular file. A shell redirection creates files

@@ -12,7 +12,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
     ("Read and write keys", &["put", "put-file", "get", "stat", "list", "watch", "delete", "clear"]),
     ("Monitor", &["status", "top", "slowlog", "du", "bench"]),
     ("Back up, undo and move data", &["backup", "restore", "history", "undo", "import", "export"]),
-    ("Scale and repair", &["rebalance", "drain", "verify", "promote", "close", "open"]),
+    ("Scale and repair", &["settings", "rebalance", "drain", "verify", "promote", "close", "open"]),
 ];
 
 const FOOTER: &str = "\

@@ -2,10 +2,10 @@
 //! a queue and a cache. The servers and an archiver are child processes that exit with the demo. A server that the user
 //! kills is started again.
 
-use crate::api::{Eviction, MasterStatus, NewDatabase, WorkerReport};
+use crate::api::{Eviction, GroupState, MasterStatus, NewDatabase, WorkerReport};
 use crate::backoff::Backoff;
 use crate::client::{Client, PutOptions};
-use crate::cmd::admin::status;
+use crate::cmd::admin::{database_table, status};
 use crate::cmd::terminal::{output, signals};
 use crate::encoding::text::shell_quote;
 use crate::error::{Error, ErrorCode, Result};
@@ -64,7 +64,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Number of servers, all in one replica group
-    #[arg(long, alias = "workers", value_name = "N", default_value_t = 3)]
+    #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=64))]
     servers: u16,
     /// Exit after the demonstration instead of waiting for Ctrl-C
@@ -109,7 +109,7 @@ impl Args {
         let _archiver = DemoArchiver::start(&nodes, dir.path())?;
         store_samples(&client, ports[0])?;
         let cache = create_databases(&client, ports[0])?;
-        print_status(&client, servers.len())?;
+        print_databases(&client, servers.len())?;
         if !self.exit {
             print_invitation(&client, &servers, &nodes)?;
             std::thread::spawn(move || {
@@ -183,29 +183,26 @@ fn run_commands(port: u16, commands: &[Vec<&str>]) -> Result<()> {
     Ok(())
 }
 
-/// Prints the status once the heartbeats have reported the voters and the samples.
-fn print_status(client: &Client, servers: usize) -> Result<()> {
+/// Prints the databases once the heartbeats have reported the voters, the backup and the samples.
+fn print_databases(client: &Client, servers: usize) -> Result<()> {
     let voters = (servers - 1) / 2 * 2 + 1;
     let mut backoff = Backoff::up_to(POLL_INTERVAL).within(STATUS_TIMEOUT);
-    let mut status = status::fetch(client)?;
-    // The cache is filled last.
-    let has_evicted =
-        |report: &WorkerReport| report.databases.iter().any(|database| database.evicted_keys > 0);
-    let is_complete = |status: &MasterStatus| {
-        status
-            .groups
-            .iter()
-            .all(|group| group.voters.len() >= voters && group.state == crate::api::GroupState::Healthy)
-            && status
-                .groups
-                .iter()
-                .all(|group| group.archive.as_ref().is_some_and(|archive| archive.is_restorable))
-            && status.workers.iter().all(|worker| worker.report.as_ref().is_some_and(has_evicted))
-    };
-    while !is_complete(&status) && backoff.sleep() {
-        status = status::fetch(client)?;
-    }
-    output::write(format!("\n{}", status::render(&status)).as_bytes())
+    while !is_complete(&status::fetch(client)?, voters) && backoff.sleep() {}
+    let table = database_table::render_without_placement(&client.databases()?);
+    output::write(format!("\nEvery server has a copy of this sample data:\n\n{table}").as_bytes())
+}
+
+fn is_complete(status: &MasterStatus, voters: usize) -> bool {
+    let are_groups_ready = status.groups.iter().all(|group| {
+        let is_archived = group.archive.as_ref().is_some_and(|archive| archive.is_restorable);
+        group.voters.len() >= voters && group.state == GroupState::Healthy && is_archived
+    });
+    are_groups_ready && status.workers.iter().all(|worker| worker.report.as_ref().is_some_and(has_evicted))
+}
+
+/// The cache is filled last.
+fn has_evicted(report: &WorkerReport) -> bool {
+    report.databases.iter().any(|database| database.evicted_keys > 0)
 }
 
 fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Result<()> {
@@ -222,22 +219,27 @@ fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Res
     let port = servers[(victim + 1) % servers.len()].port;
     let program = program();
     let mut text = format!(
-        "\nThe cluster runs until you press Ctrl-C. Web UI: http://127.0.0.1:{port}/\n\
-         In another terminal, try:\n  \
-         export CATSTORE_MASTER={nodes}\n  \
+        "\nThe cluster runs until you press Ctrl-C. Its console is at http://127.0.0.1:{port}/\n\n\
+         In another terminal, try:\n"
+    );
+    if let Some(directory) = program_directory() {
+        text += &format!("  export PATH={}:\"$PATH\"\n", shell_quote(&directory.to_string_lossy()));
+    }
+    text += &format!(
+        "  export CATSTORE_MASTER={nodes}\n  \
          {program} list\n  \
          {program} get cat:felix\n  \
          {program} du --db shop\n  \
          curl http://127.0.0.1:{port}/kv/A\n"
     );
     text += &format!(
-        "Flush a database by mistake, and undo that with the command that `history` prints:\n  \
+        "\nFlush a database by mistake, and undo that with the command that `history` prints:\n  \
          curl -d '{{\"args\":[\"FLUSHDB\"]}}' 'http://127.0.0.1:{port}/command?db=shop'\n  \
          {program} history --db shop\n"
     );
     if servers.len() >= 3 {
         text += &format!(
-            "Then kill the leader, and see that nothing is lost:\n  \
+            "\nThen kill the leader, and see that nothing is lost:\n  \
              {program} put C safe\n  \
              kill -9 {}\n  \
              {program} get C\n  \
@@ -248,14 +250,18 @@ fn print_invitation(client: &Client, servers: &[DemoServer], nodes: &str) -> Res
     output::write(text.as_bytes())
 }
 
-/// Returns a shell-quoted command that runs this program from any directory.
+fn invoked_path() -> PathBuf {
+    std::env::args_os().next().unwrap_or_else(|| "catstore".into()).into()
+}
+
+/// Returns the name of this program, quoted for a shell.
 fn program() -> String {
-    let invoked = std::env::args().next().unwrap_or_else(|| "catstore".to_owned());
-    // A name without a slash was found on `PATH`.
-    match std::path::absolute(&invoked) {
-        Ok(path) if invoked.contains('/') => shell_quote(&path.to_string_lossy()),
-        _ => shell_quote(&invoked),
-    }
+    shell_quote(&invoked_path().file_name().unwrap_or_default().to_string_lossy())
+}
+
+/// Returns the directory of this program, unless the shell has found the program on `PATH`.
+fn program_directory() -> Option<PathBuf> {
+    std::path::absolute(invoked_path().parent()?).ok()
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -279,18 +285,9 @@ impl DemoServer {
     /// Starts a server with its data under `dir`.
     fn start(port: u16, peers: &str, dir: &Path) -> Result<DemoServer> {
         let data = dir.join(format!("server-{port}"));
+        let mut command = child_command(&["server", &port.to_string(), "--peers", peers], dir)?;
         // Keep the cache small, because many servers may share this machine.
-        let arguments = [
-            "server",
-            &port.to_string(),
-            "--peers",
-            peers,
-            "--cache",
-            "64MiB",
-            "--data",
-            &data.to_string_lossy(),
-        ];
-        let mut command = child_command(&arguments, dir)?;
+        command.env("CATSTORE_DATA", &data).env("CATSTORE_CACHE", "64MiB");
         let output = data.with_extension("out");
         let child = spawn(&mut command, &output)?;
         Ok(DemoServer { port, command, child, output, state: State::Starting })
@@ -317,9 +314,9 @@ impl DemoServer {
             }
             (State::Starting, None) => {
                 let printed = fs::read_to_string(&self.output).map_err(spawn_error)?;
-                if let Some(line) = printed.lines().find(|line| line.starts_with("ready ")) {
+                if printed.lines().any(|line| line.starts_with("ready ")) {
                     self.state = State::Ready;
-                    output::write(format!("{line} (process {})\n", self.child.id()).as_bytes())?;
+                    output::write(format!("The server on port {port} is ready.\n").as_bytes())?;
                 }
             }
             (State::Ready, None) => {}
@@ -351,8 +348,8 @@ struct DemoArchiver(Child);
 impl DemoArchiver {
     fn start(nodes: &str, dir: &Path) -> Result<DemoArchiver> {
         let repository = dir.join("backup");
-        let mut command =
-            child_command(&["backup", "--follow", &repository.to_string_lossy(), "--master", nodes], dir)?;
+        let mut command = child_command(&["backup", "--follow", "backup"], dir)?;
+        command.env("CATSTORE_MASTER", nodes);
         // `catstore status` shows its problems.
         command.stderr(Stdio::null());
         spawn(&mut command, &repository.with_extension("out")).map(DemoArchiver)

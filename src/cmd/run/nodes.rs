@@ -1,9 +1,10 @@
 //! `catstore server [PORT]`, `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
 
 use super::demo;
+use crate::api::ClusterSettings;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_peer, parse_size};
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_dead_after, parse_duration, parse_move_rate, parse_name, parse_peer, parse_size};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
@@ -22,8 +23,6 @@ use std::time::Duration;
 /// The default distance from the Sentinel port to its data port. Servers on one host often have consecutive Sentinel ports.
 const SENTINEL_DATA_OFFSET: u16 = 100;
 
-/// Lower bound of `--dead-after`. Detecting a failure takes several missed heartbeats.
-const MIN_DEAD_AFTER: Duration = Duration::from_secs(5);
 /// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
 /// memtables and the files that they overlap before it deletes anything.
 const MASTER_DISK_RESERVE: u64 = 192 << 20;
@@ -126,26 +125,24 @@ pub struct WorkerArgs {
     pub node: NodeArgs,
 }
 
-/// The options of a master that apply to the whole cluster.
+/// The options that count only if this node creates the cluster.
 #[derive(Debug, clap::Args)]
+#[command(next_help_heading = "If this node creates the cluster (later, use `catstore settings`)")]
 struct SettingsArgs {
-    /// Target group size. A new worker started without --clone joins a group with fewer than N members.
-    /// Applies to the whole cluster, so use the same value on every master [default: 1]
+    /// Let workers that are started without --clone form groups of this size [default: 1]
     #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: Option<u32>,
-    /// Replace a voter with a live learner after the voter has been down this long. Applies to the whole
-    /// cluster [default: 10m]
-    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_duration)]
-    dead_after: Option<Duration>,
-    /// Move data only when a command such as `catstore rebalance` asks for it. Applies to the whole cluster
+    /// Replace a voter with a live learner after the voter has been down this long [default: 10m]
+    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_dead_after)]
+    dead_after: Option<u64>,
+    /// Move data only when a command such as `catstore rebalance` asks for it
     #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
     no_rebalance: bool,
-    /// Maximum migration bandwidth per group, in bytes per second. Applies to the whole cluster [default: half
-    /// of the achievable rate]
-    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_size)]
-    move_rate: Option<usize>,
-    /// If this node creates the cluster, keep applications out of it until `catstore restore` has completed
+    /// Maximum bandwidth of a move, in bytes per second [default: half of the achievable rate]
+    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_move_rate)]
+    move_rate: Option<u64>,
+    /// Keep applications out until `catstore restore` has completed
     #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
     await_restore: bool,
 }
@@ -253,7 +250,7 @@ impl ServerArgs {
         worker.replace = self.replace;
         worker.accept_data_loss = self.accept_data_loss;
         let reserve = worker.reserve;
-        let master = self.settings.add_master(&mut node)?;
+        let master = self.settings.add_master(&mut node);
         master.reserve = reserve.min(MASTER_DISK_RESERVE);
         Ok(node)
     }
@@ -261,28 +258,21 @@ impl ServerArgs {
 
 impl SettingsArgs {
     /// Gives `node` a master with these settings, and returns its options.
-    fn add_master(self, node: &mut NodeOptions) -> Result<&mut MasterOptions> {
-        let usage = |detail: &str| Err(Error::new(ErrorCode::Usage, detail));
-        if self.dead_after.is_some_and(|after| after < MIN_DEAD_AFTER) {
-            return usage(&format!("--dead-after must be at least {MIN_DEAD_AFTER:?}"));
-        }
-        if self.move_rate == Some(0) {
-            return usage(
-                "--move-rate must be at least 1; use --no-rebalance to disable automatic migrations",
-            );
-        }
+    fn add_master(self, node: &mut NodeOptions) -> &mut MasterOptions {
         node.awaits_restore = self.await_restore;
         let master = MasterOptions {
             reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
             known_nodes: Vec::new(),
             replace: None,
             recovered: None,
-            replicas: self.replicas,
-            dead_after: self.dead_after,
-            rebalance: self.no_rebalance.then_some(false),
-            move_rate: self.move_rate.map(|rate| rate as u64),
+            settings: ClusterSettings {
+                replicas: self.replicas,
+                dead_after_ms: self.dead_after,
+                rebalance: self.no_rebalance.then_some(false),
+                move_rate: self.move_rate,
+            },
         };
-        Ok(node.master.insert(master))
+        node.master.insert(master)
     }
 }
 
@@ -340,7 +330,7 @@ impl MasterArgs {
         let mut node = self.node.node_options("master", self.port)?;
         node.peers = self.join;
         let for_recovery = node.clone();
-        let master = self.settings.add_master(&mut node)?;
+        let master = self.settings.add_master(&mut node);
         // Client commands read the same variable, and accept `https://` in it.
         let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
         master.known_nodes =

@@ -27,7 +27,10 @@ const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Arguments of `catstore backup`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
     /// Archive to write, compressed if the name ends in .gz or .tgz; an existing file is replaced atomically.
     /// Omit it or use `-` for standard output
     #[arg(value_name = "FILE")]
@@ -48,11 +51,14 @@ pub struct Args {
     /// With --follow, begin by copying all keys again, for example because `restore` has found a damaged object
     #[arg(long, requires = "follow")]
     new_base: bool,
-    /// Tell the cluster that the continuous backup has ended for good, so that it no longer waits for it
-    #[arg(long, conflicts_with_all = ["file", "prefix", "follow"])]
-    end: bool,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Tell the cluster that the continuous backup has ended for good, so that it no longer waits for it
+    End(ClientArgs),
 }
 
 /// Arguments of `catstore export`.
@@ -77,8 +83,8 @@ impl Args {
         if let Some(repository) = &self.follow {
             return self.follow(repository);
         }
-        if self.end {
-            archiver::end(&self.client.connect()?)?;
+        if let Some(Verb::End(client)) = &self.verb {
+            archiver::end(&client.connect()?)?;
             return output::write(b"the continuous backup has ended; its repository is unchanged\n");
         }
         if let Some(path) = self.file.as_deref().filter(|path| Objects::is_repository(path)) {

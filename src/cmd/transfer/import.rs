@@ -23,7 +23,7 @@ use crate::transfer::redis::survey::{compare_clocks, survey};
 use crate::transfer::redis::{Import, Prepare};
 use std::ffi::OsString;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 /// The environment variable that `redis-cli` reads its password from.
@@ -31,24 +31,20 @@ const PASSWORD_VARIABLE: &str = "REDISCLI_AUTH";
 
 /// Arguments of `catstore import`.
 #[derive(clap::Args)]
-#[command(group = clap::ArgGroup::new("mode").args(["dry_run", "follow", "cut_over", "unlock"]))]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
     /// RDB file (`-` for standard input), appendonlydir, or server as `redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]`, or
     /// rediss:// for TLS. The password may also be in $REDISCLI_AUTH
-    #[arg(value_name = "PATH|URL", required_unless_present = "unlock")]
+    #[arg(value_name = "PATH|URL", required = true)]
     source: Option<String>,
     /// Check the source and count its keys, without contacting a cluster
     #[arg(long)]
     dry_run: bool,
     /// Stay in step with the server until the cut-over. The databases must be empty, and are locked meanwhile
-    #[arg(long)]
+    #[arg(long, conflicts_with = "dry_run")]
     follow: bool,
-    /// Make the server reject writes, wait for the last of them, compare a sample of keys, and unlock the databases
-    #[arg(long, conflicts_with_all = ["db", "into_db"])]
-    cut_over: bool,
-    /// End a live import without a cut-over, and keep the keys as they are
-    #[arg(long, conflicts_with = "source")]
-    unlock: bool,
     /// Import only this database of the source [default: that in the URL, or all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
@@ -56,22 +52,61 @@ pub struct Args {
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     into_db: Option<String>,
     /// Import only keys that match this glob-style pattern
-    #[arg(long = "match", value_name = "PATTERN", conflicts_with_all = ["follow", "cut_over", "unlock"])]
+    #[arg(long = "match", value_name = "PATTERN", conflicts_with = "follow")]
     pattern: Option<OsString>,
     /// With --follow, replace what an earlier import has copied, even if the server has lost data since
     #[arg(long, requires = "follow")]
     start_over: bool,
-    /// With --cut-over, do not reconfigure the server, because you have stopped everything that writes to it
-    #[arg(long, requires = "cut_over")]
-    writers_stopped: bool,
-    /// With --cut-over, also make the server reject writes to databases that are not imported
-    #[arg(long, requires = "cut_over")]
-    ignore_other_databases: bool,
-    /// With --cut-over, do not compare a sample of keys
-    #[arg(long, requires = "cut_over")]
-    no_compare: bool,
     #[command(flatten)]
     operator: Operator,
+    #[command(flatten)]
+    tls: SourceTls,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(clap::Subcommand)]
+enum Verb {
+    /// Complete a live import, and move the writes to catstore
+    ///
+    /// Makes the server reject writes, waits for the last of them, compares a sample of keys, and unlocks the databases.
+    CutOver(CutOverArgs),
+    /// End a live import without a cut-over, and keep the keys as they are
+    Unlock(UnlockArgs),
+}
+
+#[derive(clap::Args)]
+struct CutOverArgs {
+    /// The server that `catstore import --follow` is following
+    #[arg(value_name = "URL")]
+    url: String,
+    /// Do not reconfigure the server, because you have stopped everything that writes to it
+    #[arg(long)]
+    writers_stopped: bool,
+    /// Also make the server reject writes to databases that are not imported
+    #[arg(long)]
+    ignore_other_databases: bool,
+    /// Do not compare a sample of keys
+    #[arg(long)]
+    no_compare: bool,
+    #[command(flatten)]
+    tls: SourceTls,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+#[derive(clap::Args)]
+struct UnlockArgs {
+    /// The database in catstore, if several imports are running
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
+    db: Option<String>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+/// The options for a rediss:// URL.
+#[derive(clap::Args)]
+struct SourceTls {
     /// CA certificates to trust for a rediss:// URL
     #[arg(long, value_name = "FILE", default_value = "/etc/ssl/certs/ca-certificates.crt")]
     source_ca: PathBuf,
@@ -81,8 +116,17 @@ pub struct Args {
     /// Private key of that certificate
     #[arg(long, value_name = "FILE", requires = "source_cert")]
     source_key: Option<PathBuf>,
-    #[command(flatten)]
-    client: ClientArgs,
+}
+
+impl SourceTls {
+    /// Returns the server at `url`, with these options and the password from the environment.
+    fn source(&self, url: &str) -> Result<Source> {
+        let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
+        let mut source = Source::parse(url, &self.source_ca, identity)?;
+        let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
+        source.password = source.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
+        Ok(source)
+    }
 }
 
 /// Omits the URL, which may contain a password.
@@ -93,25 +137,25 @@ impl fmt::Debug for Args {
 }
 
 impl Args {
-    /// Runs the step of an import that the flags select, and prints its result.
+    /// Runs the import or its subcommand, and prints the result.
     pub fn run(self) -> Result<()> {
-        match self.source.as_deref() {
-            None => self.unlock(),
-            Some(url) if url.contains("://") => self.import_server(url),
-            Some(_) if self.follow || self.cut_over => {
-                Err(usage("--follow and --cut-over need a redis:// URL"))
-            }
-            Some(path) => {
-                let import = self.import(
-                    if std::path::Path::new(path).is_dir() { "an appendonlydir" } else { "a file" },
-                    None,
-                )?;
-                let files = Files::open(path)?;
-                let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
-                let started = Instant::now();
-                self.print(&import_files(&files, import, client.as_ref())?, started)
-            }
+        let source = self.source.as_deref().unwrap_or_default();
+        match &self.verb {
+            Some(Verb::CutOver(args)) => args.run(),
+            Some(Verb::Unlock(args)) => args.run(),
+            None if source.contains("://") => self.import_server(source),
+            None if self.follow => Err(usage("--follow needs a redis:// URL")),
+            None => self.import_path(source),
         }
+    }
+
+    fn import_path(&self, path: &str) -> Result<()> {
+        let kind = if Path::new(path).is_dir() { "an appendonlydir" } else { "a file" };
+        let import = self.import(kind, None)?;
+        let files = Files::open(path)?;
+        let client = (!self.dry_run).then(|| self.client.connect()).transpose()?;
+        let started = Instant::now();
+        self.print(&import_files(&files, import, client.as_ref())?, started)
     }
 
     /// Returns the value of `--db` if it is a name, which suits only a file that this cluster has exported.
@@ -157,34 +201,8 @@ impl Args {
     }
 
     fn import_server(&self, url: &str) -> Result<()> {
-        let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
-        let mut source = Source::parse(url, &self.source_ca, identity)?;
-        let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
-        source.password = source.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
+        let source = self.tls.source(url)?;
         let address = &source.address;
-        if self.cut_over {
-            let options = cut_over::Options {
-                are_writers_stopped: self.writers_stopped,
-                ignores_other_databases: self.ignore_other_databases,
-                compares: !self.no_compare,
-                report: |line| output::eprint_line(line),
-            };
-            let client = self.client.connect_with_timeout(cut_over::REQUEST_TIMEOUT);
-            let result = client.and_then(|client| cut_over(&client, &source, options));
-            let cut_over::Completed { pause, compared, way_back } =
-                result.map_err(|error| add_state_of_source(error, &source))?;
-            let old = way_back.map_or_else(
-                || "must stay unused".to_owned(),
-                |undo| format!("rejects them\nto go back, {undo}"),
-            );
-            let seconds = pause.as_secs_f64();
-            return output::write(
-                format!(
-                    "{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n"
-                )
-                .as_bytes(),
-            );
-        }
         if let Some(name) = self.database_name() {
             return Err(usage(&format!(
                 "--db selects a database of the source, which has none named {name}"
@@ -248,10 +266,36 @@ impl Args {
         let printed = output::write(format!("{line}\n").as_bytes());
         outcome.snapshot.check_complete().and(printed)
     }
+}
 
-    fn unlock(&self) -> Result<()> {
+impl CutOverArgs {
+    fn run(&self) -> Result<()> {
+        let source = self.tls.source(&self.url)?;
+        let options = cut_over::Options {
+            are_writers_stopped: self.writers_stopped,
+            ignores_other_databases: self.ignore_other_databases,
+            compares: !self.no_compare,
+            report: |line| output::eprint_line(line),
+        };
+        let client = self.client.connect_with_timeout(cut_over::REQUEST_TIMEOUT);
+        let result = client.and_then(|client| cut_over(&client, &source, options));
+        let cut_over::Completed { pause, compared, way_back } =
+            result.map_err(|error| add_state_of_source(error, &source))?;
+        let old = match way_back {
+            Some(undo) => format!("rejects them\nto go back, {undo}"),
+            None => "must stay unused".to_owned(),
+        };
+        let seconds = pause.as_secs_f64();
+        let address = &source.address;
+        let text = format!("{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n");
+        output::write(text.as_bytes())
+    }
+}
+
+impl UnlockArgs {
+    fn run(&self) -> Result<()> {
         let client = self.client.connect()?;
-        let database = self.client.find_database(self.into_db.as_deref().or(self.db.as_deref()))?;
+        let database = self.client.find_database(self.db.as_deref())?;
         let mut locks = lock::list(&client)?.held;
         locks.retain(|lock| database.is_none_or(|database| lock.databases.contains(database)));
         match &locks[..] {

@@ -1,14 +1,45 @@
-//! `catstore restore --list`: shows what a repository can restore.
+//! `catstore restore list`: shows what a repository can restore.
 
+use super::source::Source;
 use crate::api::SlotSet;
+use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
 use crate::encoding::text;
-use crate::error::Result;
+use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::repository::branches;
 use crate::transfer::repository::catalog::{Catalog, LATEST};
 use crate::transfer::repository::objects::Objects;
+use std::path::PathBuf;
+
+/// Arguments of `catstore restore list`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The directory or s3:// URL of a continuous backup [default: the cluster's repository]
+    #[arg(value_name = "REPOSITORY")]
+    repository: Option<PathBuf>,
+    /// Show only this branch
+    #[arg(long, value_name = "ID", value_parser = branches::parse_id)]
+    branch: Option<u32>,
+    #[command(flatten)]
+    client: ClientArgs,
+}
+
+impl Args {
+    pub fn run(&self) -> Result<()> {
+        match &self.repository {
+            Some(location) if Objects::is_repository(location) => list(&Objects::open(location)?, self.branch),
+            Some(location) => Err(Error::new(ErrorCode::Usage, format!("{} is not a repository", location.display()))
+                .hint("name the directory or the s3:// URL of `catstore backup --follow`")),
+            None => {
+                let client = self.client.connect_patiently()?;
+                list(&Source::open(None, Some(&client), &self.client)?.objects, self.branch)
+            }
+        }
+    }
+}
 
 /// Prints `branch`, or all branches. Fails afterwards if objects are missing or damaged.
-pub(super) fn list(objects: &Objects, branch: Option<u32>) -> Result<()> {
+fn list(objects: &Objects, branch: Option<u32>) -> Result<()> {
     let catalogs = match branch {
         Some(_) => vec![Catalog::read(objects, branch, LATEST)?],
         None => Catalog::read_all(objects)?,

@@ -30,9 +30,12 @@ use time::format_description::well_known::Rfc3339;
 
 /// Arguments of `catstore restore`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
+    #[command(subcommand)]
+    verb: Option<Verb>,
     /// Archive to read, which may be compressed with gzip, or the repository of a continuous backup; `-` is standard input
-    /// [default: the cluster's repository with --at or --list, or else standard input]
+    /// [default: the cluster's repository with --at, or else standard input]
     #[arg(value_name = "FILE|REPOSITORY")]
     file: Option<PathBuf>,
     /// The moment to restore from a repository, such as 2027-01-31T12:00:00Z or '5m ago' [default: the latest]
@@ -41,9 +44,6 @@ pub struct Args {
     /// The branch of the repository to restore, if `restore` asks for one
     #[arg(long, value_name = "ID", value_parser = branches::parse_id)]
     branch: Option<u32>,
-    /// Show the periods that a repository can restore
-    #[arg(long, conflicts_with_all = ["at", "prefix", "key", "group", "db", "if_absent", "into", "dry_run"])]
-    list: bool,
     /// Restore only keys with this prefix, in every database unless --db is given
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
@@ -69,12 +69,18 @@ pub struct Args {
     #[arg(long)]
     dry_run: bool,
     /// Let applications into a cluster that awaits a restore, even if this one leaves out some keys
-    #[arg(long, conflicts_with_all = ["dry_run", "list"])]
+    #[arg(long, conflicts_with = "dry_run")]
     open: bool,
     #[command(flatten)]
     operator: Operator,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Verb {
+    /// Show the periods that a repository can restore
+    List(periods::Args),
 }
 
 /// A backup that has been opened.
@@ -91,6 +97,9 @@ struct Backup<'a> {
 impl Args {
     /// Restores or verifies the backup.
     pub fn run(self) -> Result<()> {
+        if let Some(Verb::List(args)) = &self.verb {
+            return args.run();
+        }
         // An unset shell variable must not turn a selective restore into a full one.
         for (option, value) in [("prefix", &self.prefix), ("key", &self.key)] {
             if value.as_ref().is_some_and(|value| value.is_empty()) {
@@ -112,7 +121,7 @@ impl Args {
     }
 
     fn needs_repository(&self) -> bool {
-        self.list || self.at.is_some() || self.branch.is_some()
+        self.at.is_some() || self.branch.is_some()
     }
 
     fn path(&self) -> Option<&Path> {
@@ -124,7 +133,7 @@ impl Args {
         let name = path.map_or_else(|| "standard input".to_owned(), |path| path.display().to_string());
         if self.needs_repository() {
             return Err(Error::new(ErrorCode::Usage, format!("{name} is not a repository")).hint(
-                "--at, --list and --branch need the directory or the s3:// URL of `catstore backup --follow`",
+                "--at and --branch need the directory or the s3:// URL of `catstore backup --follow`",
             ));
         }
         if path.is_none() && io::stdin().is_terminal() {
@@ -149,19 +158,11 @@ impl Args {
     }
 
     fn restore_moment(&self) -> Result<()> {
-        let needs_cluster = self.file.is_none() || !self.dry_run && !self.list;
+        let needs_cluster = self.file.is_none() || !self.dry_run;
         let client = needs_cluster.then(|| self.client.connect_patiently()).transpose()?;
         let client = client.as_ref();
-        if self.list
-            && let Some(location) = self.path()
-        {
-            return periods::list(&Objects::open(location)?, self.branch);
-        }
         let repository = source::Source::open(self.path(), client, &self.client)?;
         let objects = &repository.objects;
-        if self.list {
-            return periods::list(objects, self.branch);
-        }
         let reader = repository.reader(client);
         let catalog = self.read_catalog(reader)?;
         if let Some(client) = client {
@@ -218,7 +219,7 @@ impl Args {
             && let Some(own) = Catalog::original_branch(objects, &client.cached_view().cluster)?
         {
             report(&format!(
-                "note: reading branch {own:08x} of this cluster; --list shows those of its copies"
+                "note: reading branch {own:08x} of this cluster; `catstore restore list` shows those of its copies"
             ));
             return read(Some(own));
         }

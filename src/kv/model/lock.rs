@@ -32,7 +32,7 @@ impl Lock {
     /// Returns the error for anyone else who tries to write.
     pub fn error(&self) -> Error {
         Error::new(ErrorCode::Locked, self.describe()).outcome(ErrorOutcome::NothingWritten).hint(
-            "complete it with `catstore import URL --cut-over`, or end it with `catstore import --unlock`",
+            "complete it with `catstore import cut-over URL`, or end it with `catstore import unlock`",
         )
     }
 

@@ -105,7 +105,7 @@ impl HoldCommand {
             HoldAction::Inherit { repository, session } => {
                 let problem = format!(
                     "there has been no backup since the restore; start the service catstore-backup, or run \
-                     `catstore backup --follow {}`, or `catstore backup --end` if this is a drill",
+                     `catstore backup --follow {}`, or `catstore backup end` if this is a drill",
                     shell_quote(&repository)
                 );
                 Some(ArchiveHold {

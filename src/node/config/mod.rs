@@ -5,7 +5,7 @@ pub mod certificate_names;
 pub(super) mod tls;
 pub mod tokens;
 
-use crate::api::NodeKind;
+use crate::api::{ClusterSettings, NodeKind};
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -125,14 +125,8 @@ pub struct MasterOptions {
     pub replace: Option<u32>,
     /// A topology that was rebuilt from the workers, once the operator has confirmed it.
     pub recovered: Option<RecoveredTopology>,
-    /// The target group size. For this and the following cluster settings, `None` keeps the current value.
-    pub replicas: Option<u32>,
-    /// How long a node may be down before it becomes ineligible to vote.
-    pub dead_after: Option<Duration>,
-    /// Whether slots are rebalanced automatically.
-    pub rebalance: Option<bool>,
-    /// Maximum bandwidth of a migration, in bytes per second.
-    pub move_rate: Option<u64>,
+    /// The first settings of a cluster that this master creates.
+    pub settings: ClusterSettings,
 }
 
 /// The options of a worker.

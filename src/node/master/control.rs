@@ -1,8 +1,7 @@
 //! The master's background loop.
 //!
 //! Every master tracks the applied topology and registers with the leader, so that the others know its
-//! address. The leader also applies its command-line settings, marks nodes as dead or alive, and schedules
-//! migrations.
+//! address. The leader also marks nodes as dead or alive, and schedules migrations.
 
 use super::recovery::check_with_workers;
 use super::{HEARTBEAT_TIMEOUT, Master, rejection_error};
@@ -12,9 +11,8 @@ use crate::cluster::messages::RegisterRequest;
 use crate::cluster::overview::is_settled;
 use crate::cluster::planning::{self, Reports};
 use crate::cluster::provisioning;
-use crate::cluster::topology::{DatabaseCommand, Settings, Topology, TopologyCommand, TopologyReply};
+use crate::cluster::topology::{DatabaseCommand, Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::config::MasterOptions;
 use crate::node::peers::endpoints::Identification;
 use crate::node::shared::registration::is_rejection;
 use crate::node::storage::Lifecycle as _;
@@ -40,7 +38,6 @@ pub struct ControlLoop {
     request: RegisterRequest,
     /// The version of the topology in the cache file.
     cached_version: (u64, u64),
-    settings_applied: bool,
     /// Whether the leader has accepted this process's registration.
     registered: bool,
     /// The last contact with each node, or the time at which this master became the leader, if that is later.
@@ -53,7 +50,6 @@ impl ControlLoop {
         ControlLoop {
             request,
             cached_version: (0, 0),
-            settings_applied: false,
             registered: false,
             workers_seen: BTreeMap::new(),
             masters_seen: BTreeMap::new(),
@@ -183,7 +179,6 @@ impl ControlLoop {
             self.masters_seen.clear();
             return Ok(());
         }
-        self.apply_settings(master, &replica)?;
         self.update_liveness(master, &replica)?;
         self.finish_forming(master, &replica)?;
         self.migrate_slots(master, &replica);
@@ -239,25 +234,6 @@ impl ControlLoop {
                 Err(error) => log::debug!("cannot apply {command:?}: {error}"),
             }
         }
-    }
-
-    /// Writes the command-line settings to the topology, once per process.
-    fn apply_settings(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
-        let current = master.topology().settings;
-        let MasterOptions { replicas, dead_after, rebalance, move_rate, .. } = master.options;
-        let desired = Settings {
-            replicas: replicas.unwrap_or(current.replicas),
-            dead_after_ms: dead_after.map_or(current.dead_after_ms, |after| after.as_millis() as u64),
-            rebalance: rebalance.unwrap_or(current.rebalance),
-            move_rate: move_rate.or(current.move_rate),
-            ..current
-        };
-        if !self.settings_applied && desired != current {
-            self.submit(master, replica, TopologyCommand::UpdateSettings(desired))?;
-            audit::record("the command line of this master", format_args!("{desired:?}"));
-        }
-        self.settings_applied = true;
-        Ok(())
     }
 
     /// Marks nodes as dead after `--dead-after`, and as alive when they return.

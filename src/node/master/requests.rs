@@ -7,7 +7,7 @@
 use super::{Master, rejection_error};
 use crate::api::{
     DrainReply, DrainRequest, NodeEntry, NodeKind, Plan, PromoteReply, PromoteRequest, Quarantine,
-    RebalanceRequest, RemovalReason, WorkerReport,
+    ClusterSettings, RebalanceRequest, RemovalReason, WorkerReport,
 };
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
@@ -361,22 +361,23 @@ pub async fn change_settings(
     Ok(leader.master.topology().version())
 }
 
-/// Starts or cancels a rebalance, and returns the plan.
+/// Applies the operator's `change`, and returns all settings.
+pub async fn configure(master: &Master, change: ClusterSettings, deadline: Instant) -> Result<ClusterSettings> {
+    change_settings(master, |settings| *settings = settings.with(change), deadline).await?;
+    if change.rebalance == Some(false) {
+        cancel_rebalance(&LeadingMaster::new(master, deadline)?).await?;
+    }
+    Ok(master.topology().settings.describe())
+}
+
+/// Starts a rebalance, and returns the plan.
 pub async fn rebalance(master: &Master, request: RebalanceRequest, deadline: Instant) -> Result<Plan> {
     let leader = LeadingMaster::warmed_up(master, deadline)?;
     let options = RebalanceOptions { accept_fewer_copies: request.accept_fewer_copies };
     if !request.dry_run {
-        let settings = leader.master.topology().settings;
-        if let Some(auto) = request.auto.filter(|auto| *auto != settings.rebalance) {
-            leader.change(TopologyCommand::UpdateSettings(Settings { rebalance: auto, ..settings })).await?;
-        }
-        match request.auto {
-            Some(false) => cancel_rebalance(&leader).await?,
-            _ => leader.change(TopologyCommand::Rebalance(Some(options))).await?,
-        }
+        leader.change(TopologyCommand::Rebalance(Some(options))).await?;
     }
-    let is_rebalancing = request.dry_run || request.auto != Some(false);
-    Ok(leader.plan(is_rebalancing.then_some(options)))
+    Ok(leader.plan(Some(options)))
 }
 
 /// Cancels the requested rebalance and every migration that has not yet switched slot ownership, except those that
@@ -429,7 +430,7 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
         planning::check_drain(&after, &reports, group)?;
     } else if !request.undo && topology.migrations.is_empty() {
         let hint = format!(
-            "the drain continues once there is room; to end it, run `catstore drain --group {group} --undo`"
+            "the drain continues once there is room; to end it, run `catstore drain cancel {group}`"
         );
         planning::check_drain(&after, &reports, group).map_err(|error| error.hint(hint))?;
     }

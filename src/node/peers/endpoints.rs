@@ -3,7 +3,7 @@
 use crate::access::{Caller, DatabaseId, Tenant};
 use crate::api::{
     ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind, PromoteRequest,
-    RebalanceRequest, RecoverRequest,
+    ClusterSettings, RebalanceRequest, RecoverRequest,
 };
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -224,7 +224,9 @@ pub enum AdminRequest {
     Promote(PromoteRequest),
     /// Makes this server the only master.
     Recover(RecoverRequest),
-    /// Starts or cancels a rebalance. Must be sent to the master leader.
+    /// Shows or changes the settings of the cluster. Must be sent to the master leader.
+    Settings(ClusterSettings),
+    /// Starts a rebalance. Must be sent to the master leader.
     Rebalance(RebalanceRequest),
     /// Drains a group or a worker. Must be sent to the master leader.
     Drain(DrainRequest),

@@ -5,6 +5,7 @@ use super::call::Call;
 use super::endpoint::AdminOperation;
 use super::params::{bad_request, number};
 use super::{respond, ui};
+use crate::api::ClusterSettings;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
@@ -39,6 +40,7 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::History => AdminRequest::History { since: call.query.number("since")?.unwrap_or(0) },
         AdminOperation::Promote => AdminRequest::Promote(read_json(&mut call).await?),
         AdminOperation::Recover => AdminRequest::Recover(read_json(&mut call).await?),
+        AdminOperation::Settings => AdminRequest::Settings(read_json(&mut call).await?),
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
         AdminOperation::BeginBackup => {
@@ -70,6 +72,9 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
             options.accept_data_loss.then(|| format!("promote {}", json!(options)))
         }
         AdminRequest::Recover(options) => (!options.dry_run).then(|| "recover the masters".to_owned()),
+        AdminRequest::Settings(change) => {
+            (*change != ClusterSettings::default()).then(|| format!("change the settings {}", json!(change)))
+        }
         // The CLI follows the progress with dry runs.
         AdminRequest::Rebalance(options) if options.dry_run => None,
         AdminRequest::Drain(options) if options.dry_run => None,

@@ -59,6 +59,7 @@ pub enum AdminOperation {
     History,
     Promote,
     Recover,
+    Settings,
     Rebalance,
     Drain,
     BeginBackup,
@@ -372,6 +373,7 @@ pub static ENDPOINTS: &[Endpoint] = &[
     // Endpoints used by the CLI.
     unstable("POST", "/admin/promote", &[], Control, AdminOperation::Promote),
     unstable("POST", "/admin/recover", &[], Control, AdminOperation::Recover),
+    unstable("POST", "/admin/settings", &[], Control, AdminOperation::Settings),
     unstable("POST", "/admin/rebalance", &[], Control, AdminOperation::Rebalance),
     unstable("POST", "/admin/drain", &[], Control, AdminOperation::Drain),
     unstable("POST", "/admin/backups", &["group"], Control, AdminOperation::BeginBackup),

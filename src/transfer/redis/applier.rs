@@ -414,7 +414,7 @@ impl<'a> Applier<'a> {
         match error.hint_text() {
             Some(_) => error,
             None => error.hint(
-                "remove the cause, then run the import again with --start-over; or end it with --unlock",
+                "remove the cause, then run the import again with --start-over; or end it with `catstore import unlock`",
             ),
         }
     }

@@ -311,7 +311,7 @@ impl<'a> CutOver<'a> {
         let all = lock::list(client)?;
         if let Some(lock) = all.held.iter().find(|lock| Progress::position_of(lock).is_none()) {
             return Err(conflict(format!("{}, which has no complete copy yet", lock.describe()))
-                .hint("wait until it is in step, or end it with `catstore import --unlock`"));
+                .hint("wait until it is in step, or end it with `catstore import unlock`"));
         }
         let imports = |lock: &Lock, database: u8| {
             master.position_of(lock).is_some_and(|at| at.mapping.0.is_none_or(|only| only == database))

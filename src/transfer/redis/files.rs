@@ -271,7 +271,7 @@ impl Files {
                 lock::release(client, &applier.lock.lock, None).map(|()| snapshot).map_err(|error| {
                     error
                         .context("everything was imported, but may still be locked")
-                        .hint("run `catstore import --unlock`")
+                        .hint("run `catstore import unlock`")
                 })
             }
             Err(error) => Err(applier.abandon(error)),

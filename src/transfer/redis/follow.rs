@@ -294,7 +294,7 @@ impl Follower<'_> {
         };
         if is_due {
             let advice = if is_in_step {
-                format!("; finish with {}", self.source.describe_command("--cut-over"))
+                format!("; finish with {}", self.source.describe_cut_over())
             } else {
                 String::new()
             };

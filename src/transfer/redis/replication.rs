@@ -124,5 +124,5 @@ pub fn other_history(address: &str) -> Error {
         "{address} cannot continue the copy in catstore: it has restarted or been replaced, and may have lost data"
     );
     Error::new(ErrorCode::Conflict, detail)
-        .hint("check the source, then replace the copy with --start-over; or keep it with `catstore import --unlock`")
+        .hint("check the source, then replace the copy with --start-over; or keep it with `catstore import unlock`")
 }

@@ -67,13 +67,13 @@ impl Source {
         })
     }
 
-    /// Returns the command that imports from this source with `options`, for a message. It leaves the credentials out.
-    pub fn describe_command(&self, options: &str) -> String {
+    /// Returns the command that cuts over from this source, for a message. It leaves the credentials out.
+    pub fn describe_cut_over(&self) -> String {
         let scheme = if self.tls.is_some() { "rediss" } else { "redis" };
         let database = self.database.map(|number| format!("/{number}")).unwrap_or_default();
         let has_credentials = self.password.is_some() || self.tls.is_some();
         let reminder = if has_credentials { " and the same credentials" } else { "" };
-        format!("`catstore import {scheme}://{}{database} {options}`{reminder}", self.address)
+        format!("`catstore import cut-over {scheme}://{}{database}`{reminder}", self.address)
     }
 
     /// Connects and logs in.

@@ -55,7 +55,7 @@ fn parse_session_path(path: &str) -> Option<u32> {
 
 /// Parses the hexadecimal ID of a branch.
 pub fn parse_id(text: &str) -> Result<u32, String> {
-    u32::from_str_radix(text, 16).map_err(|_| "expected the ID of a branch, as --list shows it".to_owned())
+    u32::from_str_radix(text, 16).map_err(|_| "expected the ID of a branch, as `catstore restore list` shows it".to_owned())
 }
 
 /// How far a branch has got.

@@ -101,7 +101,7 @@ impl Catalog {
                 if time == LATEST { "the latest state of every group".to_owned() } else { format_time(time) };
             let hint = match (self.periods(wanted).last(), self.restored_from) {
                 (Some(last), _) => format!(
-                    "the last period that --at can restore is from {} to {}; --list shows all",
+                    "the last period that --at can restore is from {} to {}; `catstore restore list` shows all",
                     format_time(*last.start()),
                     format_time(*last.end())
                 ),
@@ -138,7 +138,7 @@ impl Catalog {
                 warnings.push(format!("{}; {}", loss.describe(), self.remedy(loss)));
             }
         } else if self.is_continued {
-            warnings.push(format!("a later branch continues {:08x}; --list shows it", self.branch));
+            warnings.push(format!("a later branch continues {:08x}; `catstore restore list` shows it", self.branch));
         }
         warnings
     }
@@ -227,7 +227,7 @@ fn read_branch(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Cata
     if let Some(id) = branch {
         let session = inventory.sessions.get(&id).ok_or_else(|| {
             Error::new(ErrorCode::Conflict, format!("{} has no branch {id:08x}", objects.name)).hint(
-                "it may be the repository of another cluster; `catstore restore --list` shows its branches",
+                "it may be the repository of another cluster; `catstore restore list` shows its branches",
             )
         })?;
         let is_continued =
@@ -236,7 +236,7 @@ fn read_branch(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Cata
     }
     for tip in &tips {
         if let Some(error) = inventory.problems.get(&tip.id) {
-            return Err(error.clone().hint("choose a branch from --list with --branch"));
+            return Err(error.clone().hint("choose a branch from `catstore restore list` with --branch"));
         }
     }
     if let [only] = tips[..] {

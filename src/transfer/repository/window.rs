@@ -271,7 +271,7 @@ impl<'a> Reader<'a> {
         let hint = match catalog.periods(slots).last() {
             None => "nothing is archived yet; `catstore status` shows the state of the backup".to_owned(),
             Some(last) => format!(
-                "its last period is from {} to {}; `catstore restore {name} --list` shows all",
+                "its last period is from {} to {}; `catstore restore list {name}` shows all",
                 format_time(*last.start()),
                 format_time(*last.end())
             ),

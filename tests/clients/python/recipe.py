@@ -22,7 +22,7 @@ os.environ["PATH"] = os.path.dirname(sys.executable) + os.pathsep + os.environ["
 
 with tempfile.TemporaryDirectory(dir=parent) as directory, Cluster() as cluster:
     os.chdir(directory)
-    run(BINARY, "token", "--tls", "localhost")
+    run(BINARY, "token", "tls", "localhost")
     credentials = ["--ca", "catstore-ca.pem", "--token-file", "catstore-token"]
     cluster.add("server", "--tls-cert", "localhost.pem", "--tls-key", "localhost.key", *credentials)
     os.environ["REDIS_URL"] = cluster.run("database", "create", "jobs", *credentials).strip()

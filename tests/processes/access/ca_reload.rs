@@ -12,7 +12,7 @@ fn new_ca_file_is_ignored_until_the_certificate_matches() {
     let path = |name: &str| env.path("cwd").join(name);
     for directory in ["old", "new"] {
         fs::create_dir(path(directory)).unwrap();
-        env.run(&["token", &format!("{directory}/token"), "--tls", "cat"]).assert_exit(0);
+        env.run(&["token", "tls", "cat", "--file", &format!("{directory}/token")]).assert_exit(0);
     }
     let install = |directory: &str, name: &str| fs::copy(path(directory).join(name), path(name)).unwrap();
     for name in ["catstore-ca.pem", "cat.pem", "cat.key"] {

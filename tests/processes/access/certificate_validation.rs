@@ -21,7 +21,7 @@ fn sign(name: &str) -> String {
 fn env_with_certificate() -> TestEnv {
     let env = TestEnv::new();
     let script =
-        "$CATSTORE_BIN token --tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
+        "$CATSTORE_BIN token tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
         echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
     shell(&env, script).assert_exit(0);
     env
@@ -38,7 +38,7 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
     let connects = |ca: &str| {
         shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", server.address())).code == 0
     };
-    let other_authority = "mkdir new; $CATSTORE_BIN token new/token --tls cat; cp new/cat.pem new/cat.key .";
+    let other_authority = "mkdir new; $CATSTORE_BIN token new/token tls cat; cp new/cat.pem new/cat.key .";
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),

@@ -8,7 +8,7 @@ use std::os::unix::fs::symlink;
 fn keys_tokens_and_data_directories_are_not_readable() {
     let env = TestEnv::new();
     let path = |name: &str| env.path("cwd").join(name);
-    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    env.run(&["token", "tls", "cat"]).assert_exit(0);
     let client = env.run(&["token", "--role", "read"]).assert_exit(0).text();
     fs::write(path("client.txt"), client).unwrap();
     env.run(&["token", "other-cluster"]).assert_exit(0);

@@ -26,7 +26,7 @@ const TLS_ARGS: [&str; 8] = [
 
 /// Starts a master and a group of `workers` members, all with TLS. The master is the first node returned.
 fn start_cluster(env: &TestEnv, workers: usize) -> Vec<Node> {
-    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    env.run(&["token", "tls", "cat"]).assert_exit(0);
     let mut nodes = vec![env.start("master", &TLS_ARGS)];
     for _ in 0..workers {
         nodes.push(env.worker_with(&nodes[0], &[&TLS_ARGS[..], &["--clone", "0"]].concat()));
@@ -103,7 +103,7 @@ fn abandoned_handshake_is_skipped() {
 #[ignore = "make test-all"]
 fn established_connections_and_other_nodes_do_not_wait_for_the_handshakes_of_clients() {
     let env = TestEnv::new();
-    env.run(&["token", "--tls", "cat"]).assert_exit(0);
+    env.run(&["token", "tls", "cat"]).assert_exit(0);
     let master = env.start("master", &[&TLS_ARGS[..], &["--threads", "1"]].concat());
     let authorities = CaBundle::open(&env.path("cwd/catstore-ca.pem")).unwrap();
     let start_tls = |protocols: &[&[u8]]| {
@@ -150,7 +150,7 @@ fn invalid_certificate_is_rejected_with_a_descriptive_error() {
         let stderr = shell(&env, node, line).assert_exit(3).stderr;
         assert!(stderr.contains(reason), "{stderr}");
     };
-    let other = "mkdir other; $BIN token other/token --tls cat; $BIN put A x --ca other/catstore-ca.pem";
+    let other = "mkdir other; $BIN token other/token tls cat; $BIN put A x --ca other/catstore-ca.pem";
     assert_rejected(master, other, "another authority");
     assert_rejected(master, "faketime -f +900d $BIN put A x --ca catstore-ca.pem", "has expired");
     assert_rejected(
@@ -214,9 +214,9 @@ fn tokens_certificates_and_ca_rotate_under_load() {
             *token.lock().expect("token lock poisoned") = NEW.into();
             wait_for_full_round();
         }
-        env.run(&["token", "--tls", "cat"]).assert_exit(0);
+        env.run(&["token", "tls", "cat"]).assert_exit(0);
         wait_for_reload("cat.pem", 1);
-        shell(env, &nodes[0], "mkdir new; $BIN token new/token --tls cat").assert_exit(0);
+        shell(env, &nodes[0], "mkdir new; $BIN token new/token tls cat").assert_exit(0);
         replace("catstore-ca.pem", &(old_ca.clone() + &read("new/catstore-ca.pem")));
         wait_for_full_round();
         // The key and the certificate temporarily do not match.

@@ -204,7 +204,7 @@ fn demo_prints_working_commands_and_cleans_up() {
         assert!(output.contains(expected), "no {expected} in:\n{output}");
     }
     wait_until("the killed server is back", || {
-        (printed.text().matches("ready server").count() == 4).then_some(())
+        (printed.text().matches("is ready").count() == 4).then_some(())
     });
     kill_process(Pid::from_child(&demo.0), Signal::INT).unwrap();
     assert!(demo.0.wait().unwrap().success());

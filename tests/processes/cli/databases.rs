@@ -81,7 +81,7 @@ fn database_is_created_changed_and_dropped() {
         ("set shop --max-size 1KiB", 2, "--yes"),
         ("set 0 --spread", 2, "CROSSSLOT"),
         ("token shop --name default", 4, "already has"),
-        ("token shop --revoke worker", 1, "no token named"),
+        ("revoke shop worker", 1, "no token named"),
         ("drop shop", 2, "has 1 key"),
     ] {
         let error = run(&cluster, &format!("database {line}"), code).stderr;
@@ -92,7 +92,7 @@ fn database_is_created_changed_and_dropped() {
     run(&cluster, "database set shop --evict --yes", 0);
     run(&cluster, "database set shop --max-size 2MiB --name store", 0);
     let reader = run(&cluster, "database token store --name reports --read-only --json", 0).json();
-    run(&cluster, "database token store --revoke default", 0);
+    run(&cluster, "database revoke store default", 0);
     assert!(!cluster.server.log().contains("catdb"));
     cluster.server.kill_and_restart();
     assert!(login(&cluster.server, &shop).is_none());
@@ -144,7 +144,7 @@ fn changes_are_pending_while_the_group_is_down() {
     run(&cluster, "put cart full --db shop", 0);
     other.kill();
 
-    assert!(run(&cluster, "database token shop --revoke default", 0).stderr.contains(&other.address()));
+    assert!(run(&cluster, "database revoke shop default", 0).stderr.contains(&other.address()));
     let revision = &database["settings"]["policy"]["revision"];
     let path = format!("/databases/shop?revision={},{}", revision[0], revision[1]);
     let reply =
@@ -284,7 +284,7 @@ fn live_import_gathers_its_databases_and_leaves_the_others_alone() {
     import.wait_for(&["in step"]);
     run(&cluster, "put cart empty --db shop", 0);
     assert!(run(&cluster, "database drop 250 --yes", 4).stderr.contains("locked"));
-    run(&cluster, &format!("import redis://127.0.0.1:{port} --cut-over"), 0);
+    run(&cluster, &format!("import cut-over redis://127.0.0.1:{port}"), 0);
     import.assert_exit(0);
     assert_eq!(run(&cluster, "get b --db 250", 0).text(), "2");
     let first = settings(&cluster.server, 0);

@@ -6,7 +6,7 @@ use catstore_harness::{TestEnv, free_port};
 #[ignore = "make test-all"]
 fn settings_file_serves_only_its_own_cluster() {
     let env = TestEnv::new();
-    env.run(&["token", "--tls", "alpha", "--san", "cats"]).assert_exit(0);
+    env.run(&["token", "tls", "alpha", "--san", "cats"]).assert_exit(0);
     let options = "--token-file catstore-token --ca catstore-ca.pem --tls-cert alpha.pem --tls-key alpha.key";
     let options: Vec<&str> = options.split(' ').collect();
     let peer = env.server(&options);

@@ -152,15 +152,15 @@ fn clearing_a_replica_suggests_the_command_for_its_group() {
 
 #[test]
 #[ignore = "make test-all"]
-fn demo_prints_commands_that_work_in_any_directory() {
+fn demo_prints_short_commands_and_no_internals() {
     let _ports = crate::DEMO_PORTS.lock();
     let env = TestEnv::new();
     symlink(binary(), env.path("cwd/catstore")).unwrap();
     let mut command = env.command("./catstore");
     command.args(["demo", "--exit"]);
     let text = run_command(command, &[]).assert_exit(0).text();
-    let program = env.path("cwd").canonicalize().unwrap().join("catstore");
-    assert!(text.contains(&format!("$ {} server", program.display())), "{text}");
+    assert!(text.contains("$ catstore server") && text.contains("shop"), "{text}");
+    assert!(["digest", "epoch", "slots"].iter().all(|word| !text.to_lowercase().contains(word)), "{text}");
 }
 
 #[test]

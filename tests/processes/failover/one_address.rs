@@ -146,7 +146,7 @@ fn server_whose_disk_hangs_does_not_keep_a_revoked_token() {
     set_sync_delay(follower, 1_000_000);
     let healthy = &fleet.members[leader];
     for name in ["shop", "blog"] {
-        fleet.env.run_at(healthy, &["database", "token", name, "--revoke", "default"]).assert_exit(0);
+        fleet.env.run_at(healthy, &["database", "revoke", name, "default"]).assert_exit(0);
     }
     for token in tokens {
         wait_until("the token is refused", || {

@@ -68,7 +68,7 @@ fn drain_stops_before_the_target_is_full() {
         });
     };
     start_copy();
-    drain("--undo").assert_exit(0);
+    env.run_at(&source, &["drain", "cancel", "0"]).assert_exit(0);
     wait_for_purge();
 
     // This leaves twice the reserve.
@@ -78,7 +78,7 @@ fn drain_stops_before_the_target_is_full() {
     wait_until("the status explains", || {
         env.run_at(&source, &["status"]).text().contains("group 0 cannot be drained").then_some(())
     });
-    drain("--undo").assert_exit(0);
+    env.run_at(&source, &["drain", "cancel", "0"]).assert_exit(0);
     for option in ["--dry-run", "--no-wait"] {
         let stderr = drain(option).assert_exit(4).stderr;
         assert!(stderr.contains("disk space"), "{stderr}");

@@ -28,7 +28,7 @@ fn rebalance_and_drain_move_slots_between_groups() {
     let output = run(&["drain", "1"]).assert_exit(4).stderr;
     assert!(output.contains("the last member of group 1") && output.contains("drain --group 1"), "{output}");
     run(&["drain", "--group", "0", "--no-wait"]).assert_exit(0);
-    run(&["drain", "--group", "0", "--undo"]).assert_exit(0);
+    run(&["drain", "cancel", "0"]).assert_exit(0);
     run(&["drain", "--group", "1"]).assert_exit(0);
     assert_eq!(second.wait(WAIT_TIMEOUT), 0);
     assert_eq!(slots(), [Some(16384), None]);

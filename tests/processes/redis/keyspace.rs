@@ -140,7 +140,7 @@ fn counts_and_flushes_are_exact_around_migrations() {
     let all = [(0, 3000, 0), (1, 500, 500), (2, 500, 500)];
     start_migration();
     assert_counts(&nodes, &all);
-    env.run_at(&source, &["rebalance", "--auto", "off"]).assert_exit(0);
+    env.run_at(&source, &["settings", "--rebalance", "off"]).assert_exit(0);
     wait_until("the migration is aborted", || {
         assert_counts(&nodes, &all);
         (slot_counts(source.port).1 == 0 && stored(&target) == 0).then_some(())

@@ -147,8 +147,12 @@ impl Repository<'_> {
         run_command(self.command(&[&["restore", &self.location], options].concat()), b"")
     }
 
+    fn list(&self) -> CmdOutput {
+        run_command(self.command(&["restore", "list", &self.location]), b"")
+    }
+
     fn periods(&self) -> Vec<[i64; 2]> {
-        let list = self.restore(&["--list"]).text();
+        let list = self.list().text();
         let rows = list.lines().filter(|line| line.ends_with('Z'));
         let times: Vec<i64> =
             rows.flat_map(str::split_whitespace).filter(|word| word.ends_with('Z')).map(parse).collect();
@@ -390,7 +394,7 @@ fn repository_alone_restores_a_larger_cluster_that_keeps_applications_out() {
     );
     assert_eq!(target.query("MGET session/1 session/2 other").unwrap().text(), "newer b ");
 
-    cluster.run(&["backup", "--end"]).assert_exit(0);
+    cluster.run(&["backup", "end"]).assert_exit(0);
     assert!(!cluster.server.get("/metrics").text().contains("catstore_backup_age_seconds"));
 }
 

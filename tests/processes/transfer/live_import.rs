@@ -145,7 +145,7 @@ fn no_write_is_lost_through_kills_and_a_full_resynchronization() {
             group.members[leader].kill_and_restart();
             import.wait_for(&["copying it again", "copied", "in step"]);
 
-            let output = once_in_step(|| group.run(&["import", &url, "--cut-over"]));
+            let output = once_in_step(|| group.run(&["import", "cut-over", &url]));
             print!("{program}: {}", output.assert_exit(0).text());
             import.assert_exit(0);
             source.query("SET late 1").unwrap().assert_error("NOREPLICAS");
@@ -194,13 +194,13 @@ fn source_that_restarts_empty_does_not_erase_the_copy() {
     let _empty = Background::start(command);
     assert!(import.assert_exit(4).contains("--start-over"));
     follow(&[]).assert_exit(4);
-    cluster.run(&["import", &url, "--cut-over"]).assert_exit(4);
+    cluster.run(&["import", "cut-over", &url]).assert_exit(4);
     assert_eq!(target.query("GET kept").unwrap().text(), "1");
 
     import = follow(&["--start-over"]);
     import.wait_for(&["in step"]);
     assert_eq!(target.query("DBSIZE").unwrap(), Value::Integer(0));
-    cluster.run(&["import", "--unlock"]).assert_exit(0);
+    cluster.run(&["import", "unlock"]).assert_exit(0);
     import.assert_exit(4);
 }
 
@@ -224,7 +224,7 @@ fn locked_keys_expire_only_when_the_source_says_so() {
     });
     import = self::follow(&cluster.env, &url, &cluster.server.address(), &[]);
     import.wait_for(&["in step"]);
-    cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
+    cluster.run(&["import", "cut-over", &url]).assert_exit(0);
     assert_eq!(target.pipeline(&["GET renewed", "GET expiring"]), [renewed, Value::Nil]);
 }
 
@@ -246,10 +246,10 @@ fn cut_over_refuses_whatever_could_lose_a_write() {
     source.pipeline(&["SELECT 3", "SET other 1", "SELECT 0"]);
     let url = format!("redis://127.0.0.1:{port}/0");
     let start = || follow(&cluster.env, &url, &cluster.server.address(), &[]);
-    let cut_over = |option: &str| once_in_step(|| cluster.run(&["import", &url, "--cut-over", option]));
+    let cut_over = |option: &str| once_in_step(|| cluster.run(&["import", "cut-over", &url, option]));
     let mut import = start();
     import.wait_for(&["in step"]);
-    assert!(cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr.contains("not imported: 3"));
+    assert!(cluster.run(&["import", "cut-over", &url]).assert_exit(4).stderr.contains("not imported: 3"));
     replica.query("REPLICAOF NO ONE").unwrap();
     assert!(cut_over("--ignore-other-databases").assert_exit(4).stderr.contains("lost a replica"));
     drop(import);
@@ -327,7 +327,7 @@ fn options_of_newer_servers_are_applied() {
         let mut import = follow(&cluster.env, &url, &cluster.server.address(), &[]);
         import.wait_for(&["in step"]);
         source.pipeline(&WRITES.split("; ").collect::<Vec<_>>());
-        cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
+        cluster.run(&["import", "cut-over", &url]).assert_exit(0);
         assert_same_databases(&mut source, &mut target, 0);
     }
 }
@@ -369,7 +369,7 @@ fn interrupted_cut_over_leaves_the_source_serving() {
     for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::KILL] {
         let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut command = cluster.env.command(binary());
-        command.args(["import", &format!("redis://{}", proxy.local_addr().unwrap()), "--cut-over"]);
+        command.args(["import", "cut-over", &format!("redis://{}", proxy.local_addr().unwrap())]);
         command.args(["--master", &cluster.server.address()]);
         let cut_over = Background::start(command);
         signal_at_probe(proxy, port, Pid::from_child(&cut_over.process.0), signal);
@@ -381,8 +381,8 @@ fn interrupted_cut_over_leaves_the_source_serving() {
         assert_eq!(source.query("SET a 1").unwrap(), Value::ok());
         target.query("SET a 1").unwrap().assert_error("READONLY");
     }
-    cluster.run(&["import", &url, "--cut-over"]).assert_exit(0);
-    let again = cluster.run(&["import", &url, "--cut-over"]).assert_exit(4);
+    cluster.run(&["import", "cut-over", &url]).assert_exit(0);
+    let again = cluster.run(&["import", "cut-over", &url]).assert_exit(4);
     assert!(again.stderr.contains("`CONFIG SET min-replicas-to-write 0`"), "{}", again.stderr);
 }
 
@@ -413,7 +413,7 @@ fn cut_over_fails_if_the_copy_differs() {
             let mut script = vec!["EVAL", "redis.set_repl(redis.REPL_NONE) redis.call(unpack(ARGV))", "0"];
             script.extend(hidden.split(' '));
             source.call(&script);
-            let stderr = cluster.run(&["import", &url, "--cut-over"]).assert_exit(4).stderr;
+            let stderr = cluster.run(&["import", "cut-over", &url]).assert_exit(4).stderr;
             assert!(stderr.contains(&format!("\"k\" in database 2 differs in its {difference}")), "{stderr}");
             assert_eq!(source.pipeline(&["SET k 1", "DEL k"])[0], Value::ok());
         }
@@ -428,7 +428,7 @@ fn cut_over_fails_if_the_copy_differs() {
                 format!("HSETEX h{} PX {n}00 FIELDS 1 {n} 1", n / 3),
             ]);
         }
-        let text = once_in_step(|| cluster.run(&["import", &url, "--cut-over"])).assert_exit(0).text();
+        let text = once_in_step(|| cluster.run(&["import", "cut-over", &url])).assert_exit(0).text();
         assert!(text.starts_with("compared the types, values and TTLs of"), "{text}");
     }
 }

@@ -244,7 +244,7 @@ fn hostile_source_gets_a_clear_error() {
         let output = cluster.run(&["import", &start_hostile_source(stream, is_endless), "--follow"]);
         let stderr = output.stderr;
         assert!(output.code > 2 && stderr.contains(text) && !stderr.contains('\x1b'), "{text}: {stderr}");
-        cluster.run(&["import", "--unlock"]).assert_exit(0);
+        cluster.run(&["import", "unlock"]).assert_exit(0);
         assert_eq!(Redis::connect(cluster.server.port).unwrap().query("FLUSHALL").unwrap(), Value::ok());
     }
 }

@@ -178,7 +178,7 @@ fn token_sees_only_its_database_and_only_while_it_is_valid() {
     assert_eq!(unrestricted.next_event().key(), Some("t/1"));
 
     // One token is revoked, and the other may no longer read keys.
-    let revoke = ["database", "token", "0", "--revoke", "read", "--token-file", "tokens"];
+    let revoke = ["database", "revoke", "0", "read", "--token-file", "tokens"];
     env.run_at(gateway, &revoke).assert_exit(0);
     let tokens = format!("admin {}\nmonitor {}\n", ADMIN.secret, READER.secret);
     std::fs::write(env.path("cwd/tokens.new"), tokens).unwrap();

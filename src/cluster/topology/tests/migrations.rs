@@ -101,7 +101,7 @@ fn group_is_drained_and_dissolved() {
     run_done(&mut topology, drain(1, true)).unwrap();
     assert!(!topology.view().group(1).unwrap().draining);
     run_done(&mut topology, drain(0, false)).unwrap();
-    assert_rejected(register(&mut topology, clone("d", 3004, 0), &[]), "catstore drain --group 0 --undo");
+    assert_rejected(register(&mut topology, clone("d", 3004, 0), &[]), "catstore drain cancel 0");
     run_done(&mut topology, drain(1, false)).unwrap();
     assert_rejected(run_done(&mut topology, drain(2, false)), "no other group can take the slots of group 2");
     run_done(&mut topology, drain(1, true)).unwrap();

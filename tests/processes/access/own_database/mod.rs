@@ -165,7 +165,7 @@ fn revoking_closes_every_kind_of_connection() {
     }
 
     let mut survivor = kept.connect(node);
-    cluster.run(&["database", "token", "shop", "--revoke", "worker"]).assert_exit(0);
+    cluster.run(&["database", "revoke", "shop", "worker"]).assert_exit(0);
     for mut redis in connections {
         if let Err(error) = redis.0.read_to_end(&mut Vec::new()) {
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
@@ -185,7 +185,7 @@ fn revoking_closes_every_kind_of_connection() {
 #[ignore = "make test-all"]
 fn node_that_reaches_no_master_keeps_an_old_token_from_the_next_owner() {
     let mut fleet = Fleet::split(1, 1, Links::Proxied);
-    fleet.run(&["rebalance", "--auto", "off"]).assert_exit(0);
+    fleet.run(&["settings", "--rebalance", "off"]).assert_exit(0);
     fleet.add_group();
     let master = &fleet.masters[0];
     let stale = &fleet.members[1];
@@ -251,7 +251,7 @@ fn tokens_and_limits_need_no_master_even_after_a_restart() {
     let token = Token::of(cluster.run(&["database", "create", "shop", "--max-size", "1MiB", "--json"]));
     let revoked = Token::of(cluster.run(&["database", "token", "shop", "--name", "old", "--json"]));
     assert_eq!(ask(&mut token.connect(&cluster.master), &["SET a 1"]), "OK");
-    cluster.run(&["database", "token", "shop", "--revoke", "old"]).assert_exit(0);
+    cluster.run(&["database", "revoke", "shop", "old"]).assert_exit(0);
     cluster.master.kill();
     cluster.worker.kill_and_restart();
 

@@ -98,7 +98,7 @@ fn redis_with_several_numbers_moves_in_and_out_as_one() {
     import.wait_for(&["in step"]);
     source.pipeline(&["FLUSHALL", "SET key moved", "MOVE key 5"]);
     source.pipeline(&FILL);
-    run(&cluster, &format!("import {url} --cut-over"));
+    run(&cluster, &format!("import cut-over {url}"));
     import.assert_exit(0);
     assert_eq!(ask(&mut shop.connect(node), &READ), FILLED);
 

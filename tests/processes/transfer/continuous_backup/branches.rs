@@ -53,7 +53,7 @@ fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
 
     let refusal = repository.restore(&["--master", &master.address(), "--yes"]).assert_exit(4).stderr.clone();
     assert!(
-        repository.restore(&["--list"]).text().contains("group 1 is on timeline 2, because it was reset")
+        repository.list().text().contains("group 1 is on timeline 2, because it was reset")
     );
     follow_advice(&repository, &refusal, 0, &master);
     master.assert_value(gone[0], "new");
@@ -92,7 +92,7 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
 
         repository.restore(&["--dry-run"]).assert_exit(if is_behind { 4 } else { 0 });
         if is_behind {
-            follow_advice(&repository, &repository.restore(&["--list"]).text(), 0, &master);
+            follow_advice(&repository, &repository.list().text(), 0, &master);
         }
         master.assert_value("late", "value");
     }

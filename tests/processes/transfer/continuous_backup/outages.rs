@@ -96,7 +96,7 @@ fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
     });
     archiver.signal(Signal::TERM);
     assert!(archiver.assert_exit(3).contains("unarchived writes"));
-    repository.restore(&["--list"]).assert_exit(0);
+    repository.list().assert_exit(0);
     repository.restore(&["--dry-run"]).assert_exit(0);
 
     proxy.throttle(|_| false);
