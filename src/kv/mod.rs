@@ -51,7 +51,7 @@ pub use eval::{
 };
 pub use model::entry::{Flush, FlushCause, UndoTag};
 pub use model::migrations::{
-    Departure, InPhase, Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition,
+    Departure, InPhase, Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition,
 };
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{

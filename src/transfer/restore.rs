@@ -1,4 +1,4 @@
-//! Passes the keys of a backup from its [`Source`] to a [`Sink`], which counts them, looks for them in a cluster, or writes them.
+//! Passes the keys of a backup from its [`BackupReader`] to a [`Sink`], which counts them, looks for them in a cluster, or writes them.
 
 use super::archive::ArchiveIndex;
 use super::destination::Contents;
@@ -20,7 +20,7 @@ use indicatif::ProgressBar;
 use std::collections::BTreeMap;
 
 /// An archive, or a moment of a repository. The methods fail if it is damaged or cannot be read.
-pub trait Source {
+pub trait BackupReader {
     /// Says what this is a backup of, for the audit log.
     fn describe(&self) -> String;
     /// Returns what is known without reading all keys.
@@ -33,7 +33,7 @@ pub trait Source {
     fn read(&mut self, sink: &mut Sink<'_>) -> Result<()>;
 }
 
-/// See [`Source::outline`].
+/// See [`BackupReader::outline`].
 #[derive(Debug, Clone, Copy)]
 pub struct Outline {
     /// The highest version in the backup.

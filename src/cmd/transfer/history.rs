@@ -1,7 +1,7 @@
 //! `catstore history`: shows when keys were written, or each change of one key.
 
 use super::restore::parse_moment;
-use super::source::{Source, command_line, describe_omissions, format_id, quote};
+use super::source::{OpenRepository, command_line, describe_omissions, format_id, quote};
 use crate::api::JsonBytes;
 use crate::api::slots::{split_database, stored_key};
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
@@ -62,7 +62,7 @@ impl Args {
             None => Some(self.client.connect()?),
             Some(_) => self.client.connect_with_timeout(OPTIONAL_CLUSTER_TIMEOUT).ok(),
         };
-        let source = Source::open(self.repository.as_deref(), client.as_ref(), &self.client)?;
+        let source = OpenRepository::open(self.repository.as_deref(), client.as_ref(), &self.client)?;
         let reader = source.reader(client.as_ref()).without_foreign_cluster()?;
         let subject = self.db.as_deref().map_or(Ok(Subject::All), |text| reader.find_database(text))?;
         let label = |number: u8| match (&self.db, reader.client) {

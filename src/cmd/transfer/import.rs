@@ -18,7 +18,7 @@ use crate::transfer::redis::cut_over::{self, add_state_of_source, cut_over};
 use crate::transfer::redis::files::{Files, Outcome};
 use crate::transfer::redis::follow::{download, follow};
 use crate::transfer::redis::replication::{Link, Request};
-use crate::transfer::redis::source::Source;
+use crate::transfer::redis::source::RedisServer;
 use crate::transfer::redis::survey::{compare_clocks, survey};
 use crate::transfer::redis::{Import, Prepare};
 use std::ffi::OsString;
@@ -120,9 +120,9 @@ struct SourceTls {
 
 impl SourceTls {
     /// Returns the server at `url`, with these options and the password from the environment.
-    fn source(&self, url: &str) -> Result<Source> {
+    fn source(&self, url: &str) -> Result<RedisServer> {
         let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
-        let mut source = Source::parse(url, &self.source_ca, identity)?;
+        let mut source = RedisServer::parse(url, &self.source_ca, identity)?;
         let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
         source.password = source.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
         Ok(source)

@@ -1,6 +1,6 @@
 //! `catstore restore list`: shows what a repository can restore.
 
-use super::source::Source;
+use super::source::OpenRepository;
 use crate::api::SlotSet;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
@@ -32,7 +32,7 @@ impl Args {
                 .hint("name the directory or the s3:// URL of `catstore backup --follow`")),
             None => {
                 let client = self.client.connect_patiently()?;
-                list(&Source::open(None, Some(&client), &self.client)?.objects, self.branch)
+                list(&OpenRepository::open(None, Some(&client), &self.client)?.objects, self.branch)
             }
         }
     }

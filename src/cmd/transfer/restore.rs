@@ -19,7 +19,7 @@ use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::restore::Moment;
 use crate::transfer::repository::window::Reader;
 use crate::transfer::repository::{archiver, branches, recent};
-use crate::transfer::restore::{Action, RestoreOptions, Restored, Sink, Source};
+use crate::transfer::restore::{Action, RestoreOptions, Restored, Sink, BackupReader};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
@@ -86,7 +86,7 @@ enum Verb {
 /// A backup that has been opened.
 struct Backup<'a> {
     name: &'a str,
-    source: &'a mut dyn Source,
+    source: &'a mut dyn BackupReader,
     saved: SavedDatabases,
     /// The ID of the cluster that was backed up.
     cluster: Option<&'a str>,
@@ -161,7 +161,7 @@ impl Args {
         let needs_cluster = self.file.is_none() || !self.dry_run;
         let client = needs_cluster.then(|| self.client.connect_patiently()).transpose()?;
         let client = client.as_ref();
-        let repository = source::Source::open(self.path(), client, &self.client)?;
+        let repository = source::OpenRepository::open(self.path(), client, &self.client)?;
         let objects = &repository.objects;
         let reader = repository.reader(client);
         let catalog = self.read_catalog(reader)?;

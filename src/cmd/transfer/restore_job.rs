@@ -16,7 +16,7 @@ use crate::transfer::groups::{self, Attempt};
 use crate::transfer::libraries;
 use crate::transfer::loader::Loader;
 use crate::transfer::overlap::{Consent, Overlap, OverlapFinder};
-use crate::transfer::restore::{Action, Outline, RestoreOptions, Restored, Sink, Source, Writer};
+use crate::transfer::restore::{Action, Outline, RestoreOptions, Restored, Sink, BackupReader, Writer};
 use std::collections::BTreeMap;
 
 const LIVE_ADVICE: &str = "`catstore undo` reverts a mistake and keeps later writes; --db DATABASE --into-db NAME restores into \
@@ -65,7 +65,7 @@ struct Leftovers {
 
 impl<'a> Job<'a> {
     /// Finds out what the restore would do, and asks if that is a concern. Changes nothing.
-    pub fn plan(&self, source: &mut dyn Source) -> Result<Plan<'a>> {
+    pub fn plan(&self, source: &mut dyn BackupReader) -> Result<Plan<'a>> {
         let outline = source.outline()?;
         let mut destination = Destination::inspect(self.client)?;
         let is_new = destination.is_new(self.cluster);
@@ -191,7 +191,7 @@ impl<'a> Job<'a> {
     }
 
     /// Carries out `plan`.
-    pub fn run(&mut self, mut plan: Plan<'_>, source: &mut dyn Source) -> Result<Restored> {
+    pub fn run(&mut self, mut plan: Plan<'_>, source: &mut dyn BackupReader) -> Result<Restored> {
         let mut loader = Loader::new(self.client, &self.options.purpose(&source.describe()))?;
         let attempt = self.prepare(&mut plan).map_err(|error| error.context("no keys were restored"))?;
         loader.fence = attempt.map(|attempt| Box::new(attempt.step()));

@@ -20,15 +20,15 @@ const SCRATCH_PREFIX: &str = "catstore-replay-";
 /// A file that is created in a temporary directory once that is locked.
 const LOCKED_MARKER: &str = "catstore-locked";
 
-pub(super) struct Source {
+pub(super) struct OpenRepository {
     pub objects: Objects,
     scratch: TempDir,
     _lock: File,
 }
 
-impl Source {
+impl OpenRepository {
     /// Opens the repository at `location`, or else the one that the cluster is archived to.
-    pub fn open(location: Option<&Path>, client: Option<&Client>, args: &ClientArgs) -> Result<Source> {
+    pub fn open(location: Option<&Path>, client: Option<&Client>, args: &ClientArgs) -> Result<OpenRepository> {
         let location = match location {
             Some(location) => location.to_owned(),
             None => default_repository(client, args)?.into(),
@@ -47,7 +47,7 @@ impl Source {
                 .hint("set TMPDIR to a writable directory with free space")
         })?;
         signals::remove_on_signal(scratch.path())?;
-        Ok(Source { objects, scratch, _lock: lock })
+        Ok(OpenRepository { objects, scratch, _lock: lock })
     }
 
     pub fn reader<'a>(&'a self, client: Option<&'a Client>) -> Reader<'a> {

@@ -1,7 +1,7 @@
 //! `catstore undo`: reverts the writes of a period, a flush or an earlier undo, and keeps later ones.
 
 use super::restore::parse_moment;
-use super::source::{Source, command_line, describe_omissions, format_id, quote};
+use super::source::{OpenRepository, command_line, describe_omissions, format_id, quote};
 use crate::api::KeyType;
 use crate::api::slots::DATABASE_COUNT;
 use crate::client::Client;
@@ -96,7 +96,7 @@ impl Args {
         let (window, period) = self.window()?;
         let client = self.client.connect_patiently()?;
         let source =
-            Source::open(self.repository.as_deref(), Some(&client), &self.client).map_err(unchanged)?;
+            OpenRepository::open(self.repository.as_deref(), Some(&client), &self.client).map_err(unchanged)?;
         let reader = source.reader(Some(&client));
         let selection = self.selection(&client, reader).map_err(unchanged)?;
         let mut undo =

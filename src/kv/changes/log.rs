@@ -8,7 +8,7 @@ use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
 use crate::kv::model::entry::{self, Change, EntryItem, FlushCause, Instruction, Mutation, Removal};
-use crate::kv::model::migrations::Source;
+use crate::kv::model::migrations::SourceEntry;
 use crate::kv::model::{Notification, Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
 use crate::replica::parse_payload;
@@ -82,7 +82,7 @@ pub enum FeedRecord {
         /// The slots that have moved.
         slots: SlotSet,
         /// The last entry in the previous owner's log that may have changed these slots.
-        source: Source,
+        source: SourceEntry,
     },
     /// The group has transferred slots to another group.
     Released {

@@ -7,7 +7,7 @@ use super::{Event, EventKind, FeedPosition, ResetReason};
 use crate::api::slots::slots_in;
 use crate::error::Result;
 use crate::kv::model::Head;
-use crate::kv::model::migrations::Source;
+use crate::kv::model::migrations::SourceEntry;
 use std::collections::BTreeMap;
 
 /// What a [`Merge`] needs from a group to continue.
@@ -31,9 +31,9 @@ pub enum Need {
 pub struct Merge {
     cursor: WatchCursor,
     /// The groups that have stopped at [`FeedRecord::Acquired`], and the entry that each waits for.
-    waiting: BTreeMap<u32, Source>,
+    waiting: BTreeMap<u32, SourceEntry>,
     /// The entries that must be passed before [`EventKind::Synced`] is emitted.
-    sync_at: Option<Vec<Source>>,
+    sync_at: Option<Vec<SourceEntry>>,
     outlives_clears: bool,
 }
 
@@ -98,7 +98,7 @@ impl Merge {
             return Vec::new();
         }
         // A group that is waiting for a removed group must still be read, so that the end of the feed is detected.
-        let is_pending = |entry: &Source| !self.has_passed(entry) && !self.is_group_removed(entry.group);
+        let is_pending = |entry: &SourceEntry| !self.has_passed(entry) && !self.is_group_removed(entry.group);
         let is_waiting = |progress: &GroupProgress| self.waiting.get(&progress.group).is_some_and(is_pending);
         self.cursor
             .groups
@@ -201,7 +201,7 @@ impl Merge {
     /// Schedules [`EventKind::Synced`]. `cut` must be taken after the last page of the listing, so that it includes
     /// the changes of all keys that the listing has left out.
     pub fn sync_at(&mut self, cut: &Cut, events: &mut Vec<Event>) {
-        let entries = cut.heads.iter().map(|(&group, head)| Source {
+        let entries = cut.heads.iter().map(|(&group, head)| SourceEntry {
             group,
             incarnation: head.incarnation,
             index: head.index,
@@ -264,13 +264,13 @@ impl Merge {
     }
 
     /// Returns whether the progress of `entry.group` has advanced past `entry.index`.
-    fn has_passed(&self, entry: &Source) -> bool {
+    fn has_passed(&self, entry: &SourceEntry) -> bool {
         self.progress(entry.group)
             .is_some_and(|progress| progress.incarnation != 0 && progress.position.index > entry.index)
     }
 
     fn check_synced(&mut self, events: &mut Vec<Event>) {
-        let is_reached = |entry: &Source| {
+        let is_reached = |entry: &SourceEntry| {
             self.progress(entry.group).is_some_and(|progress| progress.incarnation == entry.incarnation)
                 && (self.has_passed(entry) || self.is_group_removed(entry.group))
         };

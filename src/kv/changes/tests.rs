@@ -5,7 +5,7 @@ use crate::api::slots::{SlotTable, database_slots};
 use crate::cluster::topology::Secret;
 use crate::kv::eval::{Keyspace, Request, Snapshot, Transaction, initial_rows};
 use crate::kv::migration::{Adopt, Import, Step, read_chunk};
-use crate::kv::model::migrations::{Source, TransferPosition};
+use crate::kv::model::migrations::{SourceEntry, TransferPosition};
 use crate::kv::model::{Head, Key, Reply};
 use crate::kv::txn::{Config, head};
 use crate::kv::types::command::Command;
@@ -124,7 +124,7 @@ fn migrate_slots(groups: &mut [Group], id: u64, from: u32, to: u32, slots: SlotS
         clock: chunk.clock,
         last: Some(source.head().version),
         databases: Vec::new(),
-        source: Source { group: from, incarnation: 1, index: chunk.index },
+        source: SourceEntry { group: from, incarnation: 1, index: chunk.index },
     }));
     source.step(Step::Finish(id));
     source.step(Step::Purge);

@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::clients::sessions::{Remembered, Session, SessionId, now, open};
+use crate::kv::txn::clients::sessions::{Remembered, SessionRecord, SessionId, now, open};
 use crate::kv::txn::strings::chunks::UploadId;
 use crate::kv::types::command::Command;
 use crate::kv::types::key::KeyCommand;
@@ -51,7 +51,7 @@ impl NewRequest {
             Remembered::TooLarge
         };
         let fingerprint = fingerprint(transaction)?;
-        let session = Session { number: self.number, time: now(txn), tenant, fingerprint, reply };
+        let session = SessionRecord { number: self.number, time: now(txn), tenant, fingerprint, reply };
         session.save(txn, &self.session)
     }
 }
@@ -75,7 +75,7 @@ pub enum Lookup {
 pub fn look_up(txn: &Txn<'_>, id: &str, transaction: &Transaction) -> Result<Lookup, Failure> {
     let slot = transaction.keys().next().map_or(SLOT_COUNT, |key| key.slot());
     let (session, number) = parse_id(txn.caller().tenant(), id, slot);
-    let last = Session::load(txn, &session)?;
+    let last = SessionRecord::load(txn, &session)?;
     let version_before = txn.counters().version;
     let opens_session = last.is_none();
     let new = Lookup::New(NewRequest { session, number, version_before, opens_session });

@@ -11,7 +11,7 @@ use super::transfer::TransferChunk;
 use crate::api::slots::{SlotTable, database_slots};
 use crate::api::{DatabasePolicy, DatabaseSettings, MigrationPhase, MigrationProgress, MigrationTask};
 use crate::kv::model::ControlState;
-use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, Source, TargetState, TransferPosition};
+use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition};
 use std::collections::BTreeMap;
 
 /// The slots are frozen only if at most this many changes are left to send.
@@ -208,7 +208,7 @@ impl Migrator {
         let states = inputs.control.databases.iter().map(|(database, state)| (*database, *state));
         let databases = states.filter(|(database, _)| slots.overlaps(&database_slots(*database))).collect();
         let source =
-            Source { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
+            SourceEntry { group: inputs.group, incarnation: inputs.control.migrations.incarnation(), index };
         let is_archived = inputs.control.archive.as_ref().is_some_and(|hold| !hold.is_restored);
         let whole_uses = inputs.control.whole_uses.clone();
         Step::Import(Import {

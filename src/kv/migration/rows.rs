@@ -6,7 +6,7 @@ use crate::kv::model::Failure;
 use crate::kv::model::libraries::{self, Catalog};
 use crate::kv::txn::Txn;
 use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
-use crate::kv::txn::clients::sessions::{self, Session};
+use crate::kv::txn::clients::sessions::{self, SessionRecord};
 use crate::kv::txn::reclaim::garbage::Garbage;
 use crate::kv::txn::strings::chunks::{Upload, UploadId, remove_upload};
 use crate::store::{keys, record};
@@ -24,7 +24,7 @@ pub fn is_valid(row: &[u8], value: &[u8]) -> bool {
     }
     match keys::decode_session(row) {
         None if keys::is_part_of_collection(row) => true,
-        Some(_) => Session::decode(value).is_ok(),
+        Some(_) => SessionRecord::decode(value).is_ok(),
         None if keys::is_upload(row) => Upload::decode(value).is_ok(),
         None => keys::decode_garbage(row).is_some() && Garbage::decode(value).is_ok(),
     }

@@ -10,7 +10,7 @@ use crate::api::{DatabasePolicy, MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
-    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, Source, Throttle, TransferPosition,
+    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, SourceEntry, Throttle, TransferPosition,
 };
 use crate::kv::model::{DatabaseState, Failure, Reply, WholeUse};
 use crate::kv::txn::Txn;
@@ -88,7 +88,7 @@ pub struct Import {
     /// The source's state of the databases in `slots`.
     pub databases: Vec<(u8, DatabaseState)>,
     /// The source's last applied entry when the rows were read.
-    pub source: Source,
+    pub source: SourceEntry,
     /// Whether the source is being archived.
     pub is_archived: bool,
     /// The source's mark of database 0.

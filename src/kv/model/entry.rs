@@ -4,7 +4,7 @@
 //! wrote something starts with [`EntryItem::Transaction`]. The counters and other rows that are derived from the
 //! whole batch come last.
 
-use super::migrations::Source;
+use super::migrations::SourceEntry;
 use super::notification::Notification;
 use crate::access::Databases;
 use crate::api::SlotSet;
@@ -110,7 +110,7 @@ pub enum Instruction {
     /// Moves the expiry cursor of a database to this row. Its earlier rows do not belong to any served slot.
     AdvanceExpiryCursor(Blob),
     /// Notifies watchers that the group has taken over slots.
-    Acquired { migration: u64, source: Source },
+    Acquired { migration: u64, source: SourceEntry },
     /// Notifies watchers that the group has handed over slots, and tells them whether it has any left.
     Released { migration: u64, to: u32, is_empty: bool },
     /// Notifies watchers that the group has been promoted.

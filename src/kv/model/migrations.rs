@@ -309,7 +309,7 @@ impl Departure {
 
 /// An entry in the log of a migration's source group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct SourceEntry {
     pub group: u32,
     /// The group's incarnation.
     pub incarnation: u64,

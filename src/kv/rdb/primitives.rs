@@ -10,10 +10,10 @@ const LZF_WINDOW: usize = 8192;
 pub struct Text<'a> {
     /// The number of bytes that have not been read yet.
     pub len: u64,
-    source: Source<'a>,
+    source: ByteSource<'a>,
 }
 
-enum Source<'a> {
+enum ByteSource<'a> {
     Plain(&'a mut dyn Read),
     Integer(io::Cursor<String>),
     Compressed(Lzf<'a>),
@@ -24,9 +24,9 @@ impl Read for Text<'_> {
         let wanted = (buffer.len() as u64).min(self.len) as usize;
         let buffer = &mut buffer[..wanted];
         match &mut self.source {
-            Source::Plain(input) => input.read_exact(buffer),
-            Source::Integer(digits) => digits.read_exact(buffer),
-            Source::Compressed(lzf) => lzf.fill(buffer, self.len == wanted as u64),
+            ByteSource::Plain(input) => input.read_exact(buffer),
+            ByteSource::Integer(digits) => digits.read_exact(buffer),
+            ByteSource::Compressed(lzf) => lzf.fill(buffer, self.len == wanted as u64),
         }?;
         self.len -= wanted as u64;
         Ok(wanted)
@@ -110,16 +110,16 @@ pub trait Input: Read + Sized {
         Ok(match self.byte()? {
             first @ 0xc0..=0xc2 => {
                 let digits = self.signed(1 << (first & 3))?.to_string();
-                Text { len: digits.len() as u64, source: Source::Integer(io::Cursor::new(digits)) }
+                Text { len: digits.len() as u64, source: ByteSource::Integer(io::Cursor::new(digits)) }
             }
             0xc3 => {
                 let compressed_len = self.length()?;
                 let len = self.length()?;
                 ensure(len > 0, "a compressed string is empty")?;
                 let input = (self as &mut dyn Read).take(compressed_len);
-                Text { len, source: Source::Compressed(Lzf { input, output: Vec::new(), position: 0 }) }
+                Text { len, source: ByteSource::Compressed(Lzf { input, output: Vec::new(), position: 0 }) }
             }
-            first => Text { len: self.length_after(first)?, source: Source::Plain(self) },
+            first => Text { len: self.length_after(first)?, source: ByteSource::Plain(self) },
         })
     }
 

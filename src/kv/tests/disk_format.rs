@@ -8,7 +8,7 @@ use crate::cluster::topology::{RebalanceOptions, Secret, Topology};
 use crate::kv::libraries::{Catalog, FunctionInfo, Library, LibraryOwner};
 use crate::kv::migration::Step;
 use crate::kv::model::entry::{self, Change, EntryItem, Instruction};
-use crate::kv::model::migrations::{InPhase, OutPhase, Source, TargetState, TransferPosition};
+use crate::kv::model::migrations::{InPhase, OutPhase, SourceEntry, TargetState, TransferPosition};
 use crate::kv::types::function::{CopyStep, FunctionCommand};
 use crate::kv::types::script_call::parse_script_call;
 use crate::store::disk::SystemDisk;
@@ -220,7 +220,7 @@ fn samples() -> Vec<String> {
     for instruction in [
         Instruction::Clear,
         Instruction::Digest { id: 1, members: vec![2, 3] },
-        Instruction::Acquired { migration: 1, source: Source { group: 2, incarnation: 3, index: 4 } },
+        Instruction::Acquired { migration: 1, source: SourceEntry { group: 2, incarnation: 3, index: 4 } },
     ] {
         let bytes = crate::encoding::codec::encode(&EntryItem::Instruction(instruction.clone())).unwrap();
         lines.push(format!("{} is {instruction:?}", show(&bytes)));

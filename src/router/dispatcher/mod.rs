@@ -30,7 +30,7 @@ mod wait;
 
 use self::gather::GatherState;
 use self::lane::{Choice, Lane};
-use self::sessions::Session;
+use self::sessions::PooledSession;
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
@@ -260,7 +260,7 @@ pub struct Dispatcher {
     /// Set for a blocking command.
     waiting: Option<WaitState>,
     /// Held from the first attempt that needs a receipt until the last result is ready.
-    session: Option<Session>,
+    session: Option<PooledSession>,
 }
 
 impl Dispatcher {

@@ -24,31 +24,31 @@ impl Sessions {
         Sessions(Arc::new(Mutex::new(Pool { last_created: u128::from(process_id) << 64, idle: Vec::new() })))
     }
 
-    pub(super) fn acquire(&self) -> Session {
+    pub(super) fn acquire(&self) -> PooledSession {
         let mut pool = self.0.lock();
         let last = pool.idle.pop().unwrap_or_else(|| {
             pool.last_created += 1;
             ReceiptId { session: pool.last_created.to_be_bytes(), number: 0 }
         });
-        Session { pool: Arc::clone(&self.0), last }
+        PooledSession { pool: Arc::clone(&self.0), last }
     }
 }
 
 /// A session that is in use. Dropping it makes it available again.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(super) struct PooledSession {
     pool: Arc<Mutex<Pool>>,
     last: ReceiptId,
 }
 
-impl Session {
+impl PooledSession {
     pub(super) fn next_id(&mut self) -> ReceiptId {
         self.last.number += 1;
         self.last
     }
 }
 
-impl Drop for Session {
+impl Drop for PooledSession {
     fn drop(&mut self) {
         self.pool.lock().idle.push(self.last);
     }

@@ -29,7 +29,7 @@ const MAX_READ_AHEAD_BYTES: u64 = 2 << 20;
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The guard of a streamed reply on the node that evaluated it.
-struct Source {
+struct ReplyGuard {
     snapshot: HeldSnapshot<Keyspace>,
     _share: Reservation,
 }
@@ -55,7 +55,7 @@ pub(in crate::router) fn pin_snapshot(
     let Some(share) = share.or_else(|| pools::STREAMED_REPLIES.reserve(tenant, 1).ok()) else {
         return Ok(false);
     };
-    let source = Arc::new(Source { snapshot: replica.hold(snapshot)?, _share: share });
+    let source = Arc::new(ReplyGuard { snapshot: replica.hold(snapshot)?, _share: share });
     response.for_each_pin(|pin, needs_snapshot| {
         if needs_snapshot {
             pin.guard = Some(source.clone());
@@ -103,7 +103,7 @@ impl PinnedRead for ReadPiece {
     }
 }
 
-fn source_of(pin: &Pin) -> Option<&Source> {
+fn source_of(pin: &Pin) -> Option<&ReplyGuard> {
     pin.guard.as_ref()?.downcast_ref()
 }
 

@@ -26,10 +26,10 @@ fn open(path: &Path, segment_size: u32) -> SegmentLog {
     try_open(path, segment_size).unwrap()
 }
 
-type Session<'a> = &'a dyn Fn(&mut dyn RaftLog);
+type Step<'a> = &'a dyn Fn(&mut dyn RaftLog);
 
 /// Runs `sessions` in order, first on a real disk and then on a simulated one. The log is reopened each time.
-fn on_both_disks(sessions: &[Session<'_>]) {
+fn on_both_disks(sessions: &[Step<'_>]) {
     let dir = tempfile::tempdir().unwrap();
     for session in sessions {
         session(&mut open(dir.path(), 2048));

@@ -5,7 +5,7 @@
 //! may differ by a tolerance, and values that expire within it are not compared.
 
 use super::connection::{Values, malformed};
-use super::source::{Session, Source, unreachable};
+use super::source::{RedisClient, RedisServer, unreachable};
 use super::survey::{MAX_SKEW_MS, has_field_ttls};
 use crate::access::Databases;
 use crate::api::slots::split_database;
@@ -65,7 +65,7 @@ struct Database {
 /// [`ErrorCode::Conflict`] if a key differs, and [`ErrorCode::Forbidden`] if the source does not allow the reads.
 pub fn compare(
     client: &Client,
-    source: &Source,
+    source: &RedisServer,
     databases: &[(u8, u8)],
     proceed: &mut dyn FnMut(bool) -> Result<()>,
 ) -> Result<String> {
@@ -129,7 +129,7 @@ pub fn compare(
 }
 
 struct Comparison {
-    session: Session,
+    session: RedisClient,
     selected: u8,
     started: Instant,
     /// The cluster's time at the start, in Unix milliseconds.
@@ -372,7 +372,7 @@ impl Comparison {
     fn ask(&mut self, command: &str, first: &[u8], rest: &[impl AsRef<[u8]>]) -> Result<Values> {
         let mut arguments = vec![command.as_bytes(), first];
         arguments.extend(rest.iter().map(AsRef::as_ref));
-        let Session { connection, address } = &mut self.session;
+        let RedisClient { connection, address } = &mut self.session;
         let reply = connection.call_for_values(&arguments, MAX_REPLY_BYTES);
         reply.map_err(|error| unreachable(address, error))?.map_err(|reason| {
             let is_forbidden = reason.starts_with("NOPERM") || reason.starts_with("ERR unknown command");

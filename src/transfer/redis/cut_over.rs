@@ -10,7 +10,7 @@
 
 use super::applier::{Position, Progress};
 use super::compare::compare;
-use super::source::{Session, Source, count_replicas};
+use super::source::{RedisClient, RedisServer, count_replicas};
 use super::survey::{compare_clocks, has_unstoppable_scripts, replication_flaw};
 use crate::access::Databases;
 use crate::access::Numbering;
@@ -76,7 +76,7 @@ pub struct Completed {
 /// # Errors
 ///
 /// Before the first lock is released, a failure or a signal restores the source if it can. [`add_state_of_source`] tells.
-pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<Completed> {
+pub fn cut_over(client: &Client, source: &RedisServer, options: Options) -> Result<Completed> {
     let unchanged = |error: Error| error.context("nothing was changed");
     let mut cut_over = CutOver::prepare(client, source, options).map_err(unchanged)?;
     cut_over.wait_for_small_lag().map_err(unchanged)?;
@@ -127,7 +127,7 @@ pub fn cut_over(client: &Client, source: &Source, options: Options) -> Result<Co
 }
 
 /// Adds to the hint of `error` that a cut-over has stopped the writes of `source`, if the source says so.
-pub fn add_state_of_source(error: Error, source: &Source) -> Error {
+pub fn add_state_of_source(error: Error, source: &RedisServer) -> Error {
     let Some(value) = source.connect().ok().as_mut().and_then(setting_before_stop) else { return error };
     let hint = error.hint_text().map(|hint| format!("{hint}; ")).unwrap_or_default();
     error.hint(format!(
@@ -137,7 +137,7 @@ pub fn add_state_of_source(error: Error, source: &Source) -> Error {
 }
 
 /// Returns the earlier value of [`MIN_REPLICAS`], if a cut-over has stopped the writes.
-fn setting_before_stop(session: &mut Session) -> Option<u64> {
+fn setting_before_stop(session: &mut RedisClient) -> Option<u64> {
     let value: u64 = session.require(&["CONFIG", "GET", MIN_REPLICAS]).ok()?.parse().ok()?;
     value.checked_sub(TOO_MANY_REPLICAS)
 }
@@ -164,7 +164,7 @@ fn become_closer(client: &Client, locks: &mut [Lock], settings: &Settings) -> Re
 /// # Errors
 ///
 /// [`ErrorCode::Locked`] if another process has taken over.
-fn abandon(client: &Client, source: &Source, locks: &[Lock]) -> Result<()> {
+fn abandon(client: &Client, source: &RedisServer, locks: &[Lock]) -> Result<()> {
     let first = &locks[0];
     // If the cluster cannot tell, nobody can complete the lock either.
     if let Ok(all) = lock::describe(client, first.databases) {
@@ -200,7 +200,7 @@ impl Watchdog {
     }
 
     /// Looks at the lock of `databases`, if that is due. Returns a line for the operator if it has found a dead cut-over.
-    pub fn check(&mut self, client: &Client, source: &Source, databases: Databases) -> Option<String> {
+    pub fn check(&mut self, client: &Client, source: &RedisServer, databases: Databases) -> Option<String> {
         if self.checked_at.elapsed() < WATCHDOG_INTERVAL {
             return None;
         }
@@ -224,7 +224,7 @@ impl Watchdog {
         })
     }
 
-    fn restore(client: &Client, source: &Source, lock: &Lock) -> Result<()> {
+    fn restore(client: &Client, source: &RedisServer, lock: &Lock) -> Result<()> {
         // The import may follow a replica of the server that was stopped.
         Master::ask(&mut source.connect()?)?;
         let mut all = lock::list(client)?;
@@ -273,7 +273,7 @@ struct Master {
 }
 
 impl Master {
-    fn ask(session: &mut Session) -> Result<Master> {
+    fn ask(session: &mut RedisClient) -> Result<Master> {
         let info = session.info("replication")?;
         if info.get("role").is_none_or(|role| role != "master") {
             return Err(conflict(format!("{} is not a master", session.address))
@@ -295,7 +295,7 @@ impl Master {
 
 struct CutOver<'a> {
     client: &'a Client,
-    session: Session,
+    session: RedisClient,
     /// There is at least one.
     locks: Vec<Lock>,
     /// The settings from before an unfinished cut-over.
@@ -305,7 +305,7 @@ struct CutOver<'a> {
 
 impl<'a> CutOver<'a> {
     /// Finds the imports from `source`, and checks that they have all of it.
-    fn prepare(client: &'a Client, source: &Source, options: Options) -> Result<CutOver<'a>> {
+    fn prepare(client: &'a Client, source: &RedisServer, options: Options) -> Result<CutOver<'a>> {
         let mut session = source.connect()?;
         let master = Master::ask(&mut session)?;
         let all = lock::list(client)?;
@@ -431,7 +431,7 @@ impl<'a> CutOver<'a> {
     }
 
     /// Returns once the source takes no more writes, and the cluster has them all. Says what was compared.
-    fn drain(&mut self, source: &Source, options: Options) -> Result<String> {
+    fn drain(&mut self, source: &RedisServer, options: Options) -> Result<String> {
         if !options.are_writers_stopped {
             self.stop_writes()?;
         }
@@ -460,7 +460,7 @@ impl<'a> CutOver<'a> {
         Ok(compared)
     }
 
-    fn compare(&mut self, source: &Source, last_write: u64) -> Result<String> {
+    fn compare(&mut self, source: &RedisServer, last_write: u64) -> Result<String> {
         let mut databases = Vec::new();
         for lock in &self.locks {
             let (only, into) = Progress::position_of(lock).unwrap_or_default().mapping;

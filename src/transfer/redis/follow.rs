@@ -6,7 +6,7 @@ use super::connection::read_command;
 use super::cut_over::Watchdog;
 use super::files::Input;
 use super::replication::{Link, Request, other_history};
-use super::source::{Source, count_replicas};
+use super::source::{RedisServer, count_replicas};
 use super::spool::{End, Lag, Spool};
 use crate::access::Databases;
 use crate::backoff::Backoff;
@@ -41,7 +41,7 @@ pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
 }
 
 /// Returns when the import has been cut over. It continues an earlier import unless it is to `start_over`.
-pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: bool) -> Result<()> {
+pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_over: bool) -> Result<()> {
     let databases = databases_to_lock(client, source, &import.selection)?;
     let import = Import {
         selection: Selection {
@@ -84,7 +84,7 @@ pub fn follow(client: &Client, source: &Source, import: Import<'_>, start_over: 
 
 /// Returns the selected databases, or else those that every Redis has and those in which the source has keys. The others
 /// belong to other applications.
-fn databases_to_lock(client: &Client, source: &Source, selection: &Selection<'_>) -> Result<Databases> {
+fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
     if selection.database.is_some() {
         return Ok(selection.targets());
     }
@@ -108,7 +108,7 @@ fn databases_to_lock(client: &Client, source: &Source, selection: &Selection<'_>
 /// Locks the databases. Returns the link on which an earlier import continues, if there is one.
 fn take_over<'a>(
     client: &'a Client,
-    source: &Source,
+    source: &RedisServer,
     import: Import<'a>,
     databases: Databases,
     start_over: bool,
@@ -142,7 +142,7 @@ fn take_over<'a>(
 }
 
 struct Follower<'a> {
-    source: &'a Source,
+    source: &'a RedisServer,
     import: Import<'a>,
     applier: Applier<'a>,
     watchdog: Watchdog,

@@ -3,7 +3,7 @@
 //! The importer announces no port, so Sentinel cannot reach it, and therefore never promotes it.
 
 use super::connection::{malformed, parse_length};
-use super::source::{Session, Source, unreachable};
+use super::source::{RedisClient, RedisServer, unreachable};
 use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
 use std::fs::File;
@@ -14,7 +14,7 @@ const ID_LEN: usize = 40;
 
 /// A connection on which the source has started to replicate.
 pub struct Link {
-    pub session: Session,
+    pub session: RedisClient,
     /// Names the history of the source. It changes when the source restarts or is promoted.
     pub replication_id: String,
     /// The number of bytes of that history that precede the first command on this link.
@@ -38,7 +38,7 @@ impl Link {
     /// # Errors
     ///
     /// [`ErrorCode::Unreachable`], [`ErrorCode::Unauthorized`], or [`ErrorCode::Forbidden`] if the source refuses.
-    pub fn open(source: &Source, request: Request<'_>) -> Result<Link> {
+    pub fn open(source: &RedisServer, request: Request<'_>) -> Result<Link> {
         let mut session = source.connect()?;
         // A server that does not know an option replies with an error. Valkey sends field TTLs only to version 9.
         let _ = session.call(&["REPLCONF", "capa", "eof", "capa", "psync2"])?;
@@ -76,7 +76,7 @@ impl Link {
 
     /// Receives the snapshot into a temporary file. Calls `on_progress` with the number of bytes so far.
     pub fn download(&mut self, on_progress: impl Fn(u64)) -> Result<File> {
-        let Session { connection, address } = &mut self.session;
+        let RedisClient { connection, address } = &mut self.session;
         let failed = |error| unreachable(address, error);
         let header = connection.next_line().map_err(failed)?;
         let (mark, mut remaining) = match (header.strip_prefix(b"$EOF:"), header.strip_prefix(b"-")) {

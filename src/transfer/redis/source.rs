@@ -18,7 +18,7 @@ const DEFAULT_PORT: u16 = 6379;
 
 /// A Redis server. It does not implement `Debug`, because it holds a password.
 #[derive(Clone)]
-pub struct Source {
+pub struct RedisServer {
     /// `host:port`.
     pub address: String,
     /// The database that the URL names.
@@ -28,10 +28,10 @@ pub struct Source {
     pub password: Option<Vec<u8>>,
 }
 
-impl Source {
+impl RedisServer {
     /// Parses a URL. If it asks for TLS, `ca` is read, and the certificate and the key of the `identity`. Errors never
     /// include `url`, because it may contain a password.
-    pub fn parse(url: &str, ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Source> {
+    pub fn parse(url: &str, ca: &Path, identity: Option<(&Path, &Path)>) -> Result<RedisServer> {
         let invalid = || {
             Error::new(ErrorCode::Usage, "invalid Redis URL")
                 .hint("use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], and percent-encode special characters")
@@ -50,7 +50,7 @@ impl Source {
             return Err(invalid());
         }
         let decode = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).collect());
-        Ok(Source {
+        Ok(RedisServer {
             address: format!("{host}:{port}"),
             database: Some(path)
                 .filter(|path| !path.is_empty())
@@ -77,9 +77,9 @@ impl Source {
     }
 
     /// Connects and logs in.
-    pub fn connect(&self) -> Result<Session> {
+    pub fn connect(&self) -> Result<RedisClient> {
         let connection = Connection::open(&self.address, self.tls.clone());
-        let mut session = Session {
+        let mut session = RedisClient {
             connection: connection.map_err(|error| unreachable(&self.address, error))?,
             address: self.address.clone(),
         };
@@ -134,17 +134,17 @@ pub fn count_replicas(info: &BTreeMap<String, String>) -> usize {
 }
 
 /// A connection to the source that has logged in.
-pub struct Session {
+pub struct RedisClient {
     pub connection: Connection,
     pub address: String,
 }
 
-impl Session {
+impl RedisClient {
     pub fn call(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Reply> {
         self.connection.call(command).map_err(|error| unreachable(&self.address, error))
     }
 
-    /// Like [`Session::call`], but an error reply is a failure too.
+    /// Like [`RedisClient::call`], but an error reply is a failure too.
     pub fn require(&mut self, command: &[&str]) -> Result<String> {
         self.call(command)?.map_err(|reason| {
             Error::new(ErrorCode::Forbidden, format!("{} refuses {}: {reason}", self.address, command[0]))

@@ -5,7 +5,7 @@
 
 use super::connection::IO_TIMEOUT;
 use super::replication::{Link, Request, other_history};
-use super::source::{Source, unreachable};
+use super::source::{RedisServer, unreachable};
 use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Condvar, Mutex};
@@ -69,7 +69,7 @@ pub struct Spool {
 
 impl Spool {
     /// Starts receiving the commands of `link`.
-    pub fn start(source: &Source, link: Link) -> Result<Spool> {
+    pub fn start(source: &RedisServer, link: Link) -> Result<Spool> {
         let offset = link.offset;
         let shared = Arc::new(Shared::default());
         *shared.state.lock() = State {
@@ -153,7 +153,7 @@ impl Drop for Spool {
 
 struct Receiver {
     shared: Arc<Shared>,
-    source: Source,
+    source: RedisServer,
 }
 
 impl Receiver {

@@ -1,6 +1,6 @@
 //! Finds out from the statistics of a server what its applications use and catstore lacks.
 
-use super::source::Session;
+use super::source::RedisClient;
 use crate::access::Databases;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
@@ -28,7 +28,7 @@ pub struct Survey {
 }
 
 /// Asks a server for its statistics. The import `is_partial` if it takes only one database.
-pub fn survey(session: &mut Session, is_partial: bool) -> Result<Survey> {
+pub fn survey(session: &mut RedisClient, is_partial: bool) -> Result<Survey> {
     let mut survey = match session.info("everything") {
         Ok(info) => evaluate(&info, is_partial),
         Err(error) if error.code() == ErrorCode::Forbidden => Survey {
@@ -77,7 +77,7 @@ fn is_valkey_9(info: &BTreeMap<String, String>) -> bool {
 
 /// Fails if the server's clock disagrees with the cluster's, because expiry times are copied as they are. Passes if either
 /// side does not tell its time.
-pub fn compare_clocks(client: &Client, session: &mut Session) -> Result<()> {
+pub fn compare_clocks(client: &Client, session: &mut RedisClient) -> Result<()> {
     let mut source_time = || {
         let info = session.info("server").ok()?;
         Some(info.get("server_time_usec")?.parse::<u64>().ok()? / 1000)

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// What an archiver records when it starts. Times are in Unix milliseconds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(super) struct Session {
+pub(super) struct ArchiverSession {
     /// A random number.
     pub id: u32,
     /// Higher than that of any session before it. It is 0 if the record has been lost, and only the ID is known.
@@ -33,7 +33,7 @@ pub(super) struct Session {
     pub start: End,
 }
 
-impl Session {
+impl ArchiverSession {
     pub fn is_lost(&self) -> bool {
         self.number == 0
     }
@@ -140,7 +140,7 @@ impl Branch<'_> {
 #[derive(Default)]
 pub(super) struct Inventory {
     /// Includes the session of every object.
-    pub sessions: BTreeMap<u32, Session>,
+    pub sessions: BTreeMap<u32, ArchiverSession>,
     pub objects: Vec<Object>,
     /// Why the marker is unusable, if it is.
     pub marker_problem: Option<Error>,
@@ -165,36 +165,36 @@ impl Inventory {
         for id in ids {
             let path = session_path(id);
             let session =
-                match objects.get(&path).and_then(|object| format::unseal::<Session>(&path, &object)) {
+                match objects.get(&path).and_then(|object| format::unseal::<ArchiverSession>(&path, &object)) {
                     Err(error) if error.code() == ErrorCode::Corrupt => {
                         inventory.problems.insert(id, error);
-                        Session::default()
+                        ArchiverSession::default()
                     }
                     session => session?,
                 };
-            inventory.sessions.insert(id, Session { id, ..session });
+            inventory.sessions.insert(id, ArchiverSession { id, ..session });
         }
         Ok(inventory)
     }
 
-    pub fn newest(&self) -> Option<&Session> {
+    pub fn newest(&self) -> Option<&ArchiverSession> {
         self.sessions.values().max_by_key(|session| session.number)
     }
 
-    pub fn parent(&self, session: &Session) -> Option<&Session> {
+    pub fn parent(&self, session: &ArchiverSession) -> Option<&ArchiverSession> {
         self.sessions.get(&session.parent?).filter(|parent| parent.number < session.number)
     }
 
     /// Returns `session` and then its ancestors.
-    pub fn lineage<'a>(&'a self, session: &'a Session) -> impl Iterator<Item = &'a Session> {
+    pub fn lineage<'a>(&'a self, session: &'a ArchiverSession) -> impl Iterator<Item = &'a ArchiverSession> {
         std::iter::successors(Some(session), |session| self.parent(session))
     }
 
-    pub fn descends(&self, session: &Session, ancestor: &Session) -> bool {
+    pub fn descends(&self, session: &ArchiverSession, ancestor: &ArchiverSession) -> bool {
         self.lineage(session).any(|earlier| earlier.id == ancestor.id)
     }
 
-    pub fn branch<'a>(&'a self, last: &'a Session) -> Branch<'a> {
+    pub fn branch<'a>(&'a self, last: &'a ArchiverSession) -> Branch<'a> {
         let mut ends = BTreeMap::new();
         let mut end = None;
         for session in self.lineage(last) {
@@ -208,7 +208,7 @@ impl Inventory {
     }
 
     /// Returns the end of the branch of `session`, whose last restorable moment is `moment`.
-    pub fn end(&self, session: &Session, moment: u64) -> End {
+    pub fn end(&self, session: &ArchiverSession, moment: u64) -> End {
         let branch = self.branch(session);
         let mut end = End { moment, ..End::default() };
         for object in self.objects.iter().filter(|object| branch.contains(object)) {
@@ -243,11 +243,11 @@ impl Inventory {
 
     /// Returns the sessions whose logs no other one continues, oldest first. There is one, unless the history has forked.
     /// A session without segments counts only if it is known to be `running`.
-    pub fn tips(&self, running: Option<u32>, objects: &Objects) -> Result<Vec<&Session>> {
+    pub fn tips(&self, running: Option<u32>, objects: &Objects) -> Result<Vec<&ArchiverSession>> {
         let writers: BTreeSet<u32> =
             self.segments().map(|(_, segment)| segment.session).chain(running).collect();
         let ancestors = writers.iter().flat_map(|id| self.lineage(&self.sessions[id]));
-        let used: BTreeMap<u32, &Session> = ancestors.map(|session| (session.id, session)).collect();
+        let used: BTreeMap<u32, &ArchiverSession> = ancestors.map(|session| (session.id, session)).collect();
         let mut tips = used.clone();
         for child in used.values() {
             if let Some(parent) = self.parent(child)
@@ -256,7 +256,7 @@ impl Inventory {
                 tips.remove(&parent.id);
             }
         }
-        let mut tips: Vec<&Session> = tips.into_values().collect();
+        let mut tips: Vec<&ArchiverSession> = tips.into_values().collect();
         tips.sort_by_key(|session| session.number);
         if tips.is_empty() {
             tips.extend(self.newest());
@@ -265,9 +265,9 @@ impl Inventory {
     }
 
     /// Returns `tips` and the sessions from whose branches their clusters were restored, oldest first.
-    pub fn with_sources<'a>(&'a self, tips: &[&'a Session]) -> Vec<&'a Session> {
+    pub fn with_sources<'a>(&'a self, tips: &[&'a ArchiverSession]) -> Vec<&'a ArchiverSession> {
         let restored = tips.iter().flat_map(|tip| self.lineage(tip)).filter(|session| session.is_restored);
-        let mut sessions: Vec<&Session> = restored.filter_map(|session| self.parent(session)).collect();
+        let mut sessions: Vec<&ArchiverSession> = restored.filter_map(|session| self.parent(session)).collect();
         sessions.extend(tips);
         sessions.sort_by_key(|session| (session.number, session.id));
         sessions.dedup_by_key(|session| session.id);
@@ -275,7 +275,7 @@ impl Inventory {
     }
 
     /// Returns whether `parent` has archived no other history since `child` began.
-    fn continues(&self, child: &Session, parent: &Session, objects: &Objects) -> Result<bool> {
+    fn continues(&self, child: &ArchiverSession, parent: &ArchiverSession, objects: &Objects) -> Result<bool> {
         let late: Vec<(TimelineId, &Segment)> = self
             .segments()
             .filter(|(_, segment)| segment.session == parent.id)
@@ -305,7 +305,7 @@ impl Inventory {
     }
 
     /// Reads the manifests and the handovers in the branch of `session`.
-    pub fn catalog(&self, session: &Session, objects: &Objects) -> Result<Catalog> {
+    pub fn catalog(&self, session: &ArchiverSession, objects: &Objects) -> Result<Catalog> {
         let restored = self.lineage(session).find(|earlier| earlier.is_restored);
         let mut catalog = Catalog {
             location: objects.name.clone(),

@@ -1,6 +1,6 @@
 //! Chooses the branch and the chains for a moment. Where only the operator can know, the error has a command for each choice.
 
-use super::branches::{Inventory, Session};
+use super::branches::{Inventory, ArchiverSession};
 use super::catalog::{Catalog, Cut, LATEST, assign, plan};
 use super::format::{Cause, TimelineId};
 use super::objects::Objects;
@@ -77,7 +77,7 @@ impl Catalog {
     /// [`Catalog::read`].
     pub fn original_branch(objects: &Objects, cluster: &str) -> Result<Option<u32>> {
         let inventory = read_inventory(objects)?;
-        let (own, others): (Vec<&Session>, Vec<&Session>) =
+        let (own, others): (Vec<&ArchiverSession>, Vec<&ArchiverSession>) =
             inventory.tips(None, objects)?.into_iter().partition(|tip| tip.cluster == cluster);
         let [own] = own[..] else { return Ok(None) };
         let are_copies =
@@ -223,7 +223,7 @@ fn read_inventory(objects: &Objects) -> Result<Inventory> {
 fn read_branch(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Catalog> {
     let inventory = read_inventory(objects)?;
     let tips = inventory.tips(None, objects)?;
-    let read = |session: &Session| inventory.catalog(source_at(&inventory, session, time), objects);
+    let read = |session: &ArchiverSession| inventory.catalog(source_at(&inventory, session, time), objects);
     if let Some(id) = branch {
         let session = inventory.sessions.get(&id).ok_or_else(|| {
             Error::new(ErrorCode::Conflict, format!("{} has no branch {id:08x}", objects.name)).hint(
@@ -261,16 +261,16 @@ fn read_branch(objects: &Objects, branch: Option<u32>, time: u64) -> Result<Cata
 }
 
 /// Returns `last`, or for a `time` before its cluster was restored, the session that it was restored from.
-fn source_at<'a>(inventory: &'a Inventory, last: &'a Session, time: u64) -> &'a Session {
+fn source_at<'a>(inventory: &'a Inventory, last: &'a ArchiverSession, time: u64) -> &'a ArchiverSession {
     let restored = inventory.lineage(last).filter(|session| session.is_restored);
     let later = restored.take_while(|session| time <= session.time);
     later.filter_map(|session| inventory.parent(session)).last().unwrap_or(last)
 }
 
-fn fork_error(inventory: &Inventory, tips: &[&Session], location: &str, time: u64) -> Error {
+fn fork_error(inventory: &Inventory, tips: &[&ArchiverSession], location: &str, time: u64) -> Error {
     let last_times = inventory.last_times();
     let at = if time == LATEST { String::new() } else { format!(" --at {}", format_time(time)) };
-    let choice = |tip: &&Session| {
+    let choice = |tip: &&ArchiverSession| {
         format!(
             "`catstore restore {}{at} --branch {:08x}` (cluster {}, whose archiver ran from {} to {})",
             shell_quote(location),

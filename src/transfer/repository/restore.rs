@@ -15,7 +15,7 @@ use crate::kv::dump::replay::{Replay, summarize};
 use crate::kv::rdb::dump_libraries;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::destination::Contents;
-use crate::transfer::restore::{Outline, RestoreOptions, Sink, Source};
+use crate::transfer::restore::{Outline, RestoreOptions, Sink, BackupReader};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -149,7 +149,7 @@ impl<'a> Moment<'a> {
     }
 }
 
-impl Source for Moment<'_> {
+impl BackupReader for Moment<'_> {
     fn describe(&self) -> String {
         let cluster = self.reader.catalog.cluster.as_deref().unwrap_or_default();
         format!("backup of cluster {cluster} at {}", format_time(self.time))

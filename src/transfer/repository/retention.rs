@@ -1,6 +1,6 @@
 //! Decides which objects have expired. This module performs no I/O. Times are in Unix milliseconds.
 
-use super::branches::{Inventory, Object, Session, session_path};
+use super::branches::{Inventory, Object, ArchiverSession, session_path};
 use super::catalog::Catalog;
 use super::format::TimelineId;
 use super::settings;
@@ -75,12 +75,12 @@ impl Needs {
 /// What the archiver of `session` knows. It has no base under way.
 pub(super) struct Expiry<'a> {
     pub inventory: &'a Inventory,
-    pub session: &'a Session,
+    pub session: &'a ArchiverSession,
     pub catalog: &'a Catalog,
     /// The other branches.
     pub others: &'a [Catalog],
     /// The sessions that no other one continues.
-    pub tips: &'a [&'a Session],
+    pub tips: &'a [&'a ArchiverSession],
     /// The groups that no longer exist.
     pub ended: &'a [u32],
     pub now: u64,
@@ -133,7 +133,7 @@ impl Expiry<'_> {
         }
 
         // A session without objects may still lead to those of an ancestor.
-        let is_unused = |old: &&Session| {
+        let is_unused = |old: &&ArchiverSession| {
             old.time < cutoff && inventory.lineage(old).all(|earlier| !used.contains(&earlier.id))
         };
         let sessions = inventory.sessions.values().filter(is_unused).map(|old| session_path(old.id));

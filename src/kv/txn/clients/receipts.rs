@@ -8,7 +8,7 @@
 //! continues with the first transaction that the receipt lacks. Receipts therefore need not migrate with their slots.
 
 use super::quotas::adjust_count;
-use super::sessions::{self, Remembered, Session, SessionId};
+use super::sessions::{self, Remembered, SessionRecord, SessionId};
 use crate::access::Tenant;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
@@ -75,7 +75,7 @@ pub fn store(
     results: Option<Blob>,
     is_update: bool,
 ) -> Result<(), Failure> {
-    let previous = Session::load(txn, &id.session)?;
+    let previous = SessionRecord::load(txn, &id.session)?;
     if !is_update && previous.as_ref().is_some_and(|previous| previous.number >= id.number) {
         let detail = "the sender has given up on this request";
         return Err(Error::new(ErrorCode::DeadlineExceeded, detail)
@@ -95,7 +95,7 @@ pub fn resolve(txn: &mut Txn<'_>, id: ReceiptId) -> Result<Reply, Failure> {
         Error::new(ErrorCode::UnknownOutcome, "the write was applied, but its reply was lost in a failover")
             .hint("do not repeat it")
     };
-    let session = match Session::load(txn, &id.session)? {
+    let session = match SessionRecord::load(txn, &id.session)? {
         Some(session) if session.number == id.number => session,
         Some(session) if session.number > id.number => {
             return Err(Error::unknown_outcome("the sender has given up on this request").into());
@@ -120,7 +120,7 @@ pub fn resolve(txn: &mut Txn<'_>, id: ReceiptId) -> Result<Reply, Failure> {
 }
 
 /// Frees the budget of a receipt's results, and deletes their rows.
-pub(super) fn release(txn: &mut Txn<'_>, id: &SessionId, session: &Session) -> Result<(), Failure> {
+pub(super) fn release(txn: &mut Txn<'_>, id: &SessionId, session: &SessionRecord) -> Result<(), Failure> {
     let Remembered::Receipt(StoredResults::Parts { count, charge }) = session.reply else { return Ok(()) };
     if let Some((database, bytes)) = charge {
         adjust_count(txn, &keys::receipt_bytes(database), -i64::from(bytes))?;
@@ -131,7 +131,7 @@ pub(super) fn release(txn: &mut Txn<'_>, id: &SessionId, session: &Session) -> R
 fn replace(
     txn: &mut Txn<'_>,
     id: ReceiptId,
-    previous: Option<Session>,
+    previous: Option<SessionRecord>,
     database: u8,
     results: Option<Blob>,
 ) -> Result<(), Failure> {
@@ -147,7 +147,7 @@ fn replace(
         Some(results) => store_parts(txn, &id.session, database, &results)?,
     };
     let reply = Remembered::Receipt(stored);
-    Session { number: id.number, time: sessions::now(txn), tenant, fingerprint: 0, reply }
+    SessionRecord { number: id.number, time: sessions::now(txn), tenant, fingerprint: 0, reply }
         .save(txn, &id.session)
 }
 

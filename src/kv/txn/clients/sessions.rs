@@ -21,7 +21,7 @@ pub type SessionId = [u8; 16];
 
 /// The stored state of a session.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Session {
+pub struct SessionRecord {
     /// The number of the last request.
     pub number: u64,
     /// When the last request was executed, on the session clock.
@@ -46,19 +46,19 @@ pub enum Remembered {
     Receipt(StoredResults),
 }
 
-impl Session {
+impl SessionRecord {
     /// Decodes a session row.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorCode::Corrupt`] if the row is malformed.
-    pub fn decode(row: &[u8]) -> Result<Session> {
+    pub fn decode(row: &[u8]) -> Result<SessionRecord> {
         postcard::from_bytes(row)
             .map_err(|error| Error::new(ErrorCode::Corrupt, "cannot decode a session record").cause(error))
     }
 
-    pub fn load(txn: &Txn<'_>, id: &SessionId) -> Result<Option<Session>, Failure> {
-        Ok(txn.get(&keys::session(id))?.map(|row| Session::decode(&row)).transpose()?)
+    pub fn load(txn: &Txn<'_>, id: &SessionId) -> Result<Option<SessionRecord>, Failure> {
+        Ok(txn.get(&keys::session(id))?.map(|row| SessionRecord::decode(&row)).transpose()?)
     }
 
     pub fn save(&self, txn: &mut Txn<'_>, id: &SessionId) -> Result<(), Failure> {
@@ -80,8 +80,8 @@ pub fn open(txn: &mut Txn<'_>, id: &SessionId, tenant: Tenant) -> Result<u64, Fa
 /// Merges a session row from another group. If the session already exists here, the row with the higher request
 /// number wins.
 pub fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failure> {
-    let imported = Session::decode(row)?;
-    let local = Session::load(txn, id)?;
+    let imported = SessionRecord::decode(row)?;
+    let local = SessionRecord::load(txn, id)?;
     // A receipt says what its own group has executed.
     if matches!(imported.reply, Remembered::Receipt(_)) {
         return Ok(());
@@ -93,7 +93,7 @@ pub fn import(txn: &mut Txn<'_>, id: &SessionId, row: &[u8]) -> Result<(), Failu
     }
     // The clocks of the two groups may differ. Restart the retention period so that the session cannot expire
     // early.
-    Session { time: now(txn), ..imported }.save(txn, id)
+    SessionRecord { time: now(txn), ..imported }.save(txn, id)
 }
 
 /// Removes a bounded number of expired sessions. Returns whether more may remain.
@@ -112,7 +112,7 @@ pub fn expire(txn: &mut Txn<'_>) -> Result<bool, Failure> {
         }
         txn.delete_row(row)?;
         let Some((_, id)) = keys::decode_session_age(row) else { continue };
-        match Session::load(txn, &id)? {
+        match SessionRecord::load(txn, &id)? {
             Some(session) if session.time > cutoff => txn.put(&keys::session_age(session.time, &id), &[])?,
             Some(session) => {
                 txn.delete_row(&keys::session(&id))?;

@@ -6,7 +6,7 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::text::{format_time, pluralize};
 use crate::error::Result;
 use crate::kv::types::archive::HoldAction;
-use crate::transfer::repository::branches::{Inventory, Session, write_marker};
+use crate::transfer::repository::branches::{Inventory, ArchiverSession, write_marker};
 use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
 use crate::transfer::repository::format::Cause;
 use crate::transfer::repository::retention::{Expiry, MAX_SILENCE_MS};
@@ -69,7 +69,7 @@ impl Archiver<'_> {
         Ok(inventory)
     }
 
-    fn report_second_writer(&self, inventory: &Inventory, others: &[&Session]) {
+    fn report_second_writer(&self, inventory: &Inventory, others: &[&ArchiverSession]) {
         let last_times = inventory.last_times();
         let since = wall_clock_ms()
             .saturating_sub(MAX_SILENCE_MS)
@@ -93,8 +93,8 @@ impl Archiver<'_> {
         &self,
         inventory: &Inventory,
         catalog: &Catalog,
-        others: &[&Session],
-        tips: &[&Session],
+        others: &[&ArchiverSession],
+        tips: &[&ArchiverSession],
     ) -> Result<()> {
         let streams = self.streams.lock();
         let ended = streams.iter().filter(|(_, stream)| stream.has_ended.load(Ordering::Relaxed));

@@ -18,7 +18,7 @@ mod uploads;
 pub use hold::{flush, repository_of, session_of};
 pub use start::{archive, end, hand_over};
 
-use super::branches::Session;
+use super::branches::ArchiverSession;
 use super::catalog::Catalog;
 use super::format::{Cause, TimelineId};
 use super::objects::Objects;
@@ -118,9 +118,9 @@ impl Stream {
 struct Archiver<'a> {
     settings: Settings<'a>,
     id: u64,
-    session: Session,
+    session: ArchiverSession,
     /// The sessions before it, so that their records can be repaired.
-    ancestors: Vec<Session>,
+    ancestors: Vec<ArchiverSession>,
     /// The groups whose lease it has had. That of another may still belong to a predecessor.
     leased: Mutex<BTreeSet<u32>>,
     /// Whether a follower has counted a gap that no inspection has seen yet.

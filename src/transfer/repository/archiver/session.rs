@@ -7,7 +7,7 @@ use crate::encoding::text::{format_exact_seconds, format_time};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
 use crate::system::random_u64;
-use crate::transfer::repository::branches::{Inventory, Session};
+use crate::transfer::repository::branches::{Inventory, ArchiverSession};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The retention of a new repository, and that of one whose record of it has been lost.
@@ -20,16 +20,16 @@ pub(super) fn plan(
     inventory: &Inventory,
     cluster: &str,
     hold: &ArchiveHold,
-) -> Result<Session> {
+) -> Result<ArchiverSession> {
     let Settings { objects, .. } = *settings;
     let keep_ms = settings.keep.map(|keep| u64::try_from(keep.as_millis()).unwrap_or(u64::MAX));
-    let mut session = Session {
+    let mut session = ArchiverSession {
         id: random_u64()? as u32,
         number: 1,
         cluster: cluster.to_owned(),
         time: wall_clock_ms(),
         keep_ms: keep_ms.unwrap_or(DEFAULT_KEEP_MS),
-        ..Session::default()
+        ..ArchiverSession::default()
     };
     // If an archiver on another machine had a directory of its own, each would hold only a part of the history.
     if let (Some(last), Some(repository)) = (hold.session, &hold.repository)
@@ -82,7 +82,7 @@ pub(super) fn plan(
     Ok(session)
 }
 
-fn find_parent<'a>(inventory: &'a Inventory, cluster: &str, hold: &ArchiveHold) -> Option<&'a Session> {
+fn find_parent<'a>(inventory: &'a Inventory, cluster: &str, hold: &ArchiveHold) -> Option<&'a ArchiverSession> {
     // A copy that was started with --from-cluster remembers the session of its original.
     if let Some(last) = hold.session.and_then(|id| inventory.sessions.get(&id))
         && (last.cluster == cluster || last.is_lost() || hold.is_restored)
