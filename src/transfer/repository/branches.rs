@@ -4,7 +4,7 @@
 //! its last session, which becomes the parent of the next. A clone remembers the same one, so sessions form a tree. The
 //! *branch* of a session consists of its own objects, and of those that its parent's branch had when it began.
 
-use super::catalog::Catalog;
+use super::catalog::{BaseId, Catalog};
 use super::format::{self, FORMAT, MARKER_PATH, Marker, Segment, TimelineId};
 use super::objects::Objects;
 use super::settings::Record;
@@ -55,7 +55,8 @@ fn parse_session_path(path: &str) -> Option<u32> {
 
 /// Parses the hexadecimal ID of a branch.
 pub fn parse_id(text: &str) -> Result<u32, String> {
-    u32::from_str_radix(text, 16).map_err(|_| "expected the ID of a branch, as `catstore restore list` shows it".to_owned())
+    u32::from_str_radix(text, 16)
+        .map_err(|_| "expected the ID of a branch, as `catstore restore list` shows it".to_owned())
 }
 
 /// How far a branch has got.
@@ -63,10 +64,18 @@ pub fn parse_id(text: &str) -> Result<u32, String> {
 pub(super) struct End {
     /// The last moment that it can restore.
     pub moment: u64,
-    /// The number of the last timeline of each group, and the last entry in that.
-    pub groups: BTreeMap<u32, (u32, u64)>,
+    /// The last entry of each group.
+    pub groups: BTreeMap<u32, LastEntry>,
     /// The number of the last record of the settings.
     pub record: u32,
+}
+
+/// The last archived entry of a group. Later entries compare as greater.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct LastEntry {
+    /// The number of its timeline.
+    pub timeline: u32,
+    pub index: u64,
 }
 
 impl End {
@@ -76,7 +85,9 @@ impl End {
             Object::Base { timeline, index, .. } => (timeline, index.saturating_add(1)),
             Object::Settings(record) => return record.number <= self.record,
         };
-        self.groups.get(&timeline.group).is_some_and(|end| (timeline.number, index) <= *end)
+        self.groups
+            .get(&timeline.group)
+            .is_some_and(|end| LastEntry { timeline: timeline.number, index } <= *end)
     }
 }
 
@@ -165,7 +176,8 @@ impl Inventory {
         for id in ids {
             let path = session_path(id);
             let session =
-                match objects.get(&path).and_then(|object| format::unseal::<ArchiverSession>(&path, &object)) {
+                match objects.get(&path).and_then(|object| format::unseal::<ArchiverSession>(&path, &object))
+                {
                     Err(error) if error.code() == ErrorCode::Corrupt => {
                         inventory.problems.insert(id, error);
                         ArchiverSession::default()
@@ -215,7 +227,7 @@ impl Inventory {
             match object {
                 Object::Segment(timeline, segment) => {
                     let last = end.groups.entry(timeline.group).or_default();
-                    *last = (timeline.number, segment.last).max(*last);
+                    *last = LastEntry { timeline: timeline.number, index: segment.last }.max(*last);
                 }
                 Object::Settings(record) => end.record = end.record.max(record.number),
                 Object::Base { .. } => {}
@@ -267,7 +279,8 @@ impl Inventory {
     /// Returns `tips` and the sessions from whose branches their clusters were restored, oldest first.
     pub fn with_sources<'a>(&'a self, tips: &[&'a ArchiverSession]) -> Vec<&'a ArchiverSession> {
         let restored = tips.iter().flat_map(|tip| self.lineage(tip)).filter(|session| session.is_restored);
-        let mut sessions: Vec<&ArchiverSession> = restored.filter_map(|session| self.parent(session)).collect();
+        let mut sessions: Vec<&ArchiverSession> =
+            restored.filter_map(|session| self.parent(session)).collect();
         sessions.extend(tips);
         sessions.sort_by_key(|session| (session.number, session.id));
         sessions.dedup_by_key(|session| session.id);
@@ -275,7 +288,12 @@ impl Inventory {
     }
 
     /// Returns whether `parent` has archived no other history since `child` began.
-    fn continues(&self, child: &ArchiverSession, parent: &ArchiverSession, objects: &Objects) -> Result<bool> {
+    fn continues(
+        &self,
+        child: &ArchiverSession,
+        parent: &ArchiverSession,
+        objects: &Objects,
+    ) -> Result<bool> {
         let late: Vec<(TimelineId, &Segment)> = self
             .segments()
             .filter(|(_, segment)| segment.session == parent.id)
@@ -329,7 +347,7 @@ impl Inventory {
                 }
                 Object::Base { timeline, index, session, part, size } => {
                     let bases = &mut catalog.timelines.entry(timeline).or_default().base_objects;
-                    bases.entry((index, session)).or_default().insert(part, size);
+                    bases.entry(BaseId { index, session }).or_default().insert(part, size);
                     catalog.size += size;
                 }
                 Object::Settings(record) => catalog.records.push(record),

@@ -32,6 +32,15 @@ struct Handover {
     slots: SlotSet,
 }
 
+/// Identifies a base within its timeline.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BaseId {
+    /// The last entry that the base includes.
+    pub index: u64,
+    /// The session that wrote the base.
+    pub session: u32,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Timeline {
     /// In log order. An archiver that has been replaced may have added a segment that nothing follows.
@@ -41,8 +50,8 @@ pub(super) struct Timeline {
     handovers: Vec<Handover>,
     /// The last entry that has been archived, even if its segment is damaged.
     last: u64,
-    /// The objects of each base, by its index and its session.
-    pub base_objects: BTreeMap<(u64, u32), BaseObjects>,
+    /// The objects of each base, oldest first.
+    pub base_objects: BTreeMap<BaseId, BaseObjects>,
     /// The stretches of segments that follow one another.
     runs: Vec<Vec<Segment>>,
 }
@@ -272,7 +281,7 @@ impl Timeline {
         self.segments.sort_by_key(|segment| segment.last);
         let settled = self.segments.iter().map(Segment::settled).max().unwrap_or(0);
         // The segments before it may have expired.
-        let oldest_base = self.base_objects.keys().next().map(|(index, _)| *index).unwrap_or(0);
+        let oldest_base = self.base_objects.keys().next().map_or(0, |base| base.index);
         while let Some((last, earlier)) = self.segments.split_last() {
             let start = last.settled().max(oldest_base);
             let mut first = last;
@@ -291,21 +300,17 @@ impl Timeline {
 
     /// A damaged object is recorded in `problems`, and then counts as missing.
     fn read_details(&mut self, id: TimelineId, objects: &Objects, problems: &mut Vec<Error>) -> Result<()> {
-        let mut tolerate = |result: Result<()>| match result {
-            Err(error) if error.code() == ErrorCode::Corrupt => {
-                problems.push(error);
-                Ok(false)
-            }
-            result => result.map(|()| true),
-        };
-        for ((index, session), listed) in &self.base_objects {
-            let path = id.base_path(*index, *session, None);
-            if listed.contains_key(&None) {
-                tolerate(read_base(id, &path, listed, objects).map(|base| self.bases.push(base)))?;
+        for (base, listed) in &self.base_objects {
+            let has_manifest = listed.contains_key(&None);
+            if has_manifest {
+                let path = id.base_path(base.index, base.session, None);
+                self.bases.extend(unless_corrupt(read_base(id, &path, listed, objects), problems)?);
             }
         }
         for segment in std::mem::take(&mut self.segments) {
-            if !segment.has_handover || tolerate(self.read_handovers(id, &segment, objects))? {
+            if !segment.has_handover
+                || unless_corrupt(self.read_handovers(id, &segment, objects), problems)?.is_some()
+            {
                 self.segments.push(segment);
             }
         }
@@ -370,38 +375,58 @@ pub(super) fn assign<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> (
         chains.iter().filter(|chain| time == LATEST || chain.base.time < time && time <= chain.until);
     let newest: BTreeMap<u32, &Chain<'a>> = covering.map(|chain| (chain.timeline.group, chain)).collect();
     let mut cuts = Vec::new();
-    // Since when each of the cuts has had which slots.
-    let mut claims = Vec::new();
+    let mut claims: Vec<Claim> = Vec::new();
+    // Replay the handovers of each group up to `time`, to learn since when it has had which slots.
     for chain in newest.into_values() {
-        let last = chain.last();
-        let is_included = |handover: &&Handover| {
-            handover.time < time && (chain.base.index + 1..=last).contains(&handover.index)
-        };
-        let mut owned = vec![(chain.base.time, chain.base.slots.clone())];
+        let cut = cuts.len();
+        let entries = chain.base.index + 1..=chain.last();
+        let mut own = vec![Claim { cut, since: chain.base.time, slots: chain.base.slots.clone() }];
         let mut min_index = chain.base.index;
-        for handover in chain.handovers.iter().filter(is_included) {
-            let acquired =
-                owned.iter().fold(handover.slots.clone(), |slots, (_, earlier)| slots.difference(earlier));
-            owned.iter_mut().for_each(|(_, slots)| *slots = intersection(slots, &handover.slots));
-            owned.push((handover.time, acquired));
+        for handover in chain.handovers {
+            if handover.time >= time || !entries.contains(&handover.index) {
+                continue;
+            }
+            let mut acquired = handover.slots.clone();
+            for claim in &mut own {
+                acquired = acquired.difference(&claim.slots);
+                claim.slots = claim.slots.intersection(&handover.slots);
+            }
+            own.push(Claim { cut, since: handover.time, slots: acquired });
             min_index = handover.index;
         }
-        claims.extend(owned.into_iter().map(|(since, slots)| (since, cuts.len(), slots)));
+        claims.append(&mut own);
         cuts.push(Cut { chain: *chain, min_index, slots: SlotSet::default() });
     }
-    // The source of a migration releases its slots only after the target has acquired them.
-    claims.sort_by_key(|(since, ..)| std::cmp::Reverse(*since));
+
+    // The latest claim wins, because the source of a migration releases its slots only after the target has acquired them.
+    claims.sort_by_key(|claim| std::cmp::Reverse(claim.since));
     let mut missing = wanted.clone();
-    for (_, number, slots) in claims {
-        cuts[number].slots = cuts[number].slots.union(&intersection(&slots, &missing));
-        missing = missing.difference(&slots);
+    for claim in claims {
+        let cut = &mut cuts[claim.cut];
+        cut.slots = cut.slots.union(&claim.slots.intersection(&missing));
+        missing = missing.difference(&claim.slots);
     }
     cuts.retain(|cut| !cut.slots.is_empty());
     (cuts, missing)
 }
 
-fn intersection(left: &SlotSet, right: &SlotSet) -> SlotSet {
-    left.difference(&left.difference(right))
+/// Slots that a group has owned since some time.
+struct Claim {
+    /// The position of the group's [`Cut`].
+    cut: usize,
+    since: u64,
+    slots: SlotSet,
+}
+
+/// Moves the error of a damaged object to `problems`, and returns `None` for it.
+fn unless_corrupt<T>(result: Result<T>, problems: &mut Vec<Error>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.code() == ErrorCode::Corrupt => {
+            problems.push(error);
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
 }
 
 #[cfg(test)]

@@ -445,24 +445,33 @@ impl Search<'_> {
         time: u64,
         visit: &mut dyn Visitor,
     ) -> Result<()> {
-        let mut add = |key: &[u8], key_type, version, doubt| {
-            if self
-                .marks
-                .add_deletion(key, version, Deletion { key_type, time, doubt })
-                .map_err(scratch_error)?
-            {
-                visit.add_change(Changed { key, before, after: After::DeletedAt(time), elements: None })?;
-            }
-            Ok(())
-        };
         // A flush comes before any other write to its database in an entry, so what follows deletes only new keys.
         for flush in deletions.flushes.iter().take(1) {
             for_each_key(before, &flush.emptied_slots(), |key, key_type| {
-                if self.selection.contains(key) { add(key, key_type, flush.version, None) } else { Ok(()) }
+                if !self.selection.contains(key) {
+                    return Ok(());
+                }
+                self.add_deletion(key, flush.version, Deletion { key_type, time, doubt: None }, before, visit)
             })?;
         }
         for DeletedKey { key, key_type, version, doubt } in deletions.keys {
-            add(&key, key_type, version, doubt)?;
+            self.add_deletion(&key, version, Deletion { key_type, time, doubt }, before, visit)?;
+        }
+        Ok(())
+    }
+
+    /// Records the deletion of `key` at `version`, and visits it if it is the one that undo would revert.
+    fn add_deletion(
+        &mut self,
+        key: &[u8],
+        version: u64,
+        deletion: Deletion,
+        before: &Snapshot,
+        visit: &mut dyn Visitor,
+    ) -> Result<()> {
+        let after = After::DeletedAt(deletion.time);
+        if self.marks.add_deletion(key, version, deletion).map_err(scratch_error)? {
+            visit.add_change(Changed { key, before, after, elements: None })?;
         }
         Ok(())
     }

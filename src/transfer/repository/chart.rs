@@ -334,26 +334,26 @@ impl Chart {
         let usual = usual_per_ms * slice_ms as f64;
         let slices =
             self.deletions.range((database, window.start - window.start % slice_ms)..(database, window.end));
-        let slices: Vec<(u64, u64)> = slices.map(|((_, start), count)| (*start, *count)).collect();
-        let stands_out = |(_, count): &(u64, u64)| deviation(*count, usual) >= MIN_DEVIATIONS;
+        let (starts, counts): (Vec<u64>, Vec<u64>) =
+            slices.map(|((_, start), count)| (*start, *count)).unzip();
+        let stands_out = |count: &u64| deviation(*count, usual) >= MIN_DEVIATIONS;
         let (Some(first), Some(last)) =
-            (slices.iter().position(stands_out), slices.iter().rposition(stands_out))
+            (counts.iter().position(stands_out), counts.iter().rposition(stands_out))
         else {
             return window.clone();
         };
 
         // A slow deletion stands out only here and there, and needs the whole window.
-        let sum = |slices: &[(u64, u64)]| slices.iter().map(|(_, count)| count).sum::<u64>();
-        let inside = sum(&slices[first..=last]);
-        let outside = sum(&slices) - inside;
+        let inside: u64 = counts[first..=last].iter().sum();
+        let outside = counts.iter().sum::<u64>() - inside;
         let is_unusual =
             deviation(outside, usual_per_ms * (window.end - window.start) as f64) >= MIN_DEVIATIONS;
         if is_unusual && outside > inside / 4 {
             return window.clone();
         }
         // The first and the last deletions may be too few to stand out.
-        let start = slices[first].0.saturating_sub(slice_ms).max(self.window.start);
-        start..self.window.end.min(slices[last].0 + 2 * slice_ms)
+        let start = starts[first].saturating_sub(slice_ms).max(self.window.start);
+        start..self.window.end.min(starts[last] + 2 * slice_ms)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Chooses the branch and the chains for a moment. Where only the operator can know, the error has a command for each choice.
 
-use super::branches::{Inventory, ArchiverSession};
+use super::branches::{ArchiverSession, Inventory};
 use super::catalog::{Catalog, Cut, LATEST, assign, plan};
 use super::format::{Cause, TimelineId};
 use super::objects::Objects;
@@ -43,13 +43,12 @@ impl Catalog {
 
     /// Reads all branches, oldest first. Fails like [`Catalog::read`].
     pub fn read_all(objects: &Objects) -> Result<Vec<Catalog>> {
-        let read = || -> Result<Vec<Catalog>> {
-            let inventory = read_inventory(objects)?;
-            let sessions = inventory.with_sources(&inventory.tips(None, objects)?);
-            sessions.into_iter().map(|session| inventory.catalog(session, objects)).collect()
-        };
-        let catalogs = read()?;
-        if catalogs.iter().all(|catalog| catalog.problems.is_empty()) { Ok(catalogs) } else { read() }
+        let catalogs = read_branches(objects)?;
+        if catalogs.iter().all(|catalog| catalog.problems.is_empty()) {
+            Ok(catalogs)
+        } else {
+            read_branches(objects)
+        }
     }
 
     /// Fails with [`ErrorCode::Conflict`] if this branch was not chosen, and belongs to a copy of the cluster `target`. While
@@ -138,7 +137,10 @@ impl Catalog {
                 warnings.push(format!("{}; {}", loss.describe(), self.remedy(loss)));
             }
         } else if self.is_continued {
-            warnings.push(format!("a later branch continues {:08x}; `catstore restore list` shows it", self.branch));
+            warnings.push(format!(
+                "a later branch continues {:08x}; `catstore restore list` shows it",
+                self.branch
+            ));
         }
         warnings
     }
@@ -267,20 +269,26 @@ fn source_at<'a>(inventory: &'a Inventory, last: &'a ArchiverSession, time: u64)
     later.filter_map(|session| inventory.parent(session)).last().unwrap_or(last)
 }
 
+fn read_branches(objects: &Objects) -> Result<Vec<Catalog>> {
+    let inventory = read_inventory(objects)?;
+    let sessions = inventory.with_sources(&inventory.tips(None, objects)?);
+    sessions.into_iter().map(|session| inventory.catalog(session, objects)).collect()
+}
+
 fn fork_error(inventory: &Inventory, tips: &[&ArchiverSession], location: &str, time: u64) -> Error {
     let last_times = inventory.last_times();
     let at = if time == LATEST { String::new() } else { format!(" --at {}", format_time(time)) };
-    let choice = |tip: &&ArchiverSession| {
-        format!(
+    let mut choices = Vec::new();
+    for tip in tips {
+        choices.push(format!(
             "`catstore restore {}{at} --branch {:08x}` (cluster {}, whose archiver ran from {} to {})",
             shell_quote(location),
             tip.id,
             tip.cluster,
             format_time(tip.time),
             format_time(last_times[&tip.id])
-        )
-    };
-    let choices: Vec<String> = tips.iter().map(choice).collect();
+        ));
+    }
     let detail =
         format!("{location} has {} branches, because the cluster was copied or rolled back", tips.len());
     Error::new(ErrorCode::Conflict, detail)

@@ -25,26 +25,34 @@ pub(super) struct LogReader {
     /// time, and so identifies the history.
     pub last: u64,
     fingerprint: Option<u64>,
-    /// The index and the hash of the last entry that is not empty, as the first of a term is.
-    last_write: Option<(u64, u64)>,
+    /// The last entry that is not empty, as the first of a term is.
+    last_write: Option<HashedEntry>,
     heard_at: Option<Instant>,
+}
+
+#[derive(Clone, Copy)]
+struct HashedEntry {
+    index: u64,
+    /// The hash of the payload.
+    hash: u64,
 }
 
 impl LogReader {
     pub fn after(incarnation: u64, last: u64, payload: Option<&Blob>) -> LogReader {
         let fingerprint = payload.map(|payload| hash("", payload));
-        let last_write =
-            payload.filter(|payload| !payload.is_empty()).map(|payload| (last, hash("", payload)));
+        let last_write = payload
+            .filter(|payload| !payload.is_empty())
+            .map(|payload| HashedEntry { index: last, hash: hash("", payload) });
         LogReader { incarnation, last, fingerprint, last_write, heard_at: None }
     }
 
     /// Returns whether the current incarnation of `group` is known to have every write that was read.
     pub fn has_survived(&self, client: &Client, group: &GroupView) -> bool {
-        let Some((from, expected)) = self.last_write else { return false };
-        read_pages(client, group, from).any(|page| {
+        let Some(write) = self.last_write else { return false };
+        read_pages(client, group, write.index).any(|page| {
             let first = page.entries.iter().flatten().next();
             page.incarnation == group.incarnation
-                && first.is_some_and(|payload| hash("", payload) == expected)
+                && first.is_some_and(|payload| hash("", payload) == write.hash)
         })
     }
 
@@ -55,10 +63,13 @@ impl LogReader {
     }
 
     pub fn read(&mut self, client: &Client, group: &GroupView) -> Read {
+        // After a silence, read the last entry again, to notice a group that was rolled back meanwhile.
         let is_check_due = self.heard_at.is_none_or(|at| at.elapsed() > MAX_UNCHECKED);
         let expected = if is_check_due { self.fingerprint } else { None };
         let request =
             ArchiveRequest::ReadLog { group: group.group, from: self.last + u64::from(expected.is_none()) };
+
+        // Ask the leader first. A follower can supply entries, but only the leader knows that there are no more.
         let mut members =
             Vec::from_iter(if group.members.is_empty() { &group.drained } else { &group.members });
         members.sort_by_key(|member| (Some(member.index) != group.leader, member.alive == Some(false)));
@@ -104,7 +115,8 @@ impl LogReader {
         }
         self.heard_at = Some(Instant::now());
         if let Some(position) = entries.iter().rposition(|payload| !payload.is_empty()) {
-            self.last_write = Some((self.last + 1 + position as u64, hash("", &entries[position])));
+            let index = self.last + 1 + position as u64;
+            self.last_write = Some(HashedEntry { index, hash: hash("", &entries[position]) });
         }
         self.last += entries.len() as u64;
         self.fingerprint = entries.last().map(|payload| hash("", payload)).or(self.fingerprint);

@@ -15,7 +15,7 @@ use crate::kv::dump::replay::{Replay, summarize};
 use crate::kv::rdb::dump_libraries;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::destination::Contents;
-use crate::transfer::restore::{Outline, RestoreOptions, Sink, BackupReader};
+use crate::transfer::restore::{BackupReader, Outline, RestoreOptions, Sink};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! Decides which objects have expired. This module performs no I/O. Times are in Unix milliseconds.
 
-use super::branches::{Inventory, Object, ArchiverSession, session_path};
-use super::catalog::Catalog;
+use super::branches::{ArchiverSession, Inventory, Object, session_path};
+use super::catalog::{BaseId, Catalog};
 use super::format::TimelineId;
 use super::settings;
 use std::collections::{BTreeMap, BTreeSet};
@@ -86,9 +86,20 @@ pub(super) struct Expiry<'a> {
     pub now: u64,
 }
 
+/// The paths to delete. They are deleted in this order, so that an interruption leaves nothing that refers to a missing object.
+#[derive(Default)]
+pub(super) struct Expired {
+    /// The manifests of bases.
+    pub manifests: Vec<String>,
+    /// Segments, parts of bases, and records of settings.
+    pub contents: Vec<String>,
+    pub sessions: Vec<String>,
+}
+
 impl Expiry<'_> {
-    /// Returns the paths to delete, in this order: manifests, other objects, and sessions.
-    pub fn paths(&self) -> [Vec<String>; 3] {
+    /// Returns what no branch needs any more.
+    pub fn paths(&self) -> Expired {
+        // Find the oldest moment that this branch must be able to restore.
         let Expiry { inventory, session, catalog, .. } = *self;
         let now = self.now.min(catalog.last_moment());
         let mut times: Vec<u64> = inventory.segments().map(|(_, segment)| segment.until).collect();
@@ -98,46 +109,50 @@ impl Expiry<'_> {
         let last_times = inventory.last_times();
 
         // Another branch keeps what its own retention promises.
-        let mut branches = vec![(inventory.branch(session), Needs::of(catalog, cutoff, now, self.ended))];
+        let own_branch = inventory.branch(session);
+        let own_needs = Needs::of(catalog, cutoff, now, self.ended);
+        let mut others = Vec::new();
         for other in self.others {
             let cutoff = count_back(&times, now, other.keep_ms.max(session.keep_ms));
             if last_times[&other.branch] >= cutoff || self.is_original(other) {
-                branches.push((
+                others.push((
                     inventory.branch(&inventory.sessions[&other.branch]),
                     Needs::of(other, cutoff, now, &[]),
                 ));
             }
         }
 
+        // This archiver deletes the objects of its own branch, those of sessions that ended before the cutoff, and the parts of
+        // bases that nobody is going to finish.
         let complete = self.complete_bases();
-        let is_abandoned = |object: &Object| {
-            let Object::Base { timeline, index, session: writer, .. } = *object else { return false };
-            let has_stopped = last_times[&writer] < now.saturating_sub(MAX_SILENCE_MS);
-            (writer == session.id || has_stopped) && !complete.contains(&(timeline, index, writer))
-        };
-        let mut manifests = Vec::new();
-        let mut rest = Vec::new();
+        let mut expired = Expired::default();
         let mut used = BTreeSet::from([session.id]);
         for object in &inventory.objects {
-            let is_needed =
-                branches.iter().any(|(branch, needs)| branch.contains(object) && needs.includes(object));
-            let is_ours = branches[0].0.contains(object) || last_times[&object.session()] < cutoff;
-            let has_expired = is_ours && !is_needed || is_abandoned(object);
+            let writer = object.session();
+            let is_own = own_branch.contains(object);
+            let is_needed = is_own && own_needs.includes(object)
+                || others.iter().any(|(branch, needs)| branch.contains(object) && needs.includes(object));
+            let may_delete = is_own || last_times[&writer] < cutoff;
+            let has_stopped =
+                writer == session.id || last_times[&writer] < now.saturating_sub(MAX_SILENCE_MS);
+            let is_abandoned = has_stopped && is_of_incomplete_base(object, &complete);
+            let has_expired = may_delete && !is_needed || is_abandoned;
             if !has_expired {
-                used.insert(object.session());
+                used.insert(writer);
             } else if matches!(object, Object::Base { part: None, .. }) {
-                manifests.push(object.path());
+                expired.manifests.push(object.path());
             } else {
-                rest.push(object.path());
+                expired.contents.push(object.path());
             }
         }
 
         // A session without objects may still lead to those of an ancestor.
-        let is_unused = |old: &&ArchiverSession| {
-            old.time < cutoff && inventory.lineage(old).all(|earlier| !used.contains(&earlier.id))
-        };
-        let sessions = inventory.sessions.values().filter(is_unused).map(|old| session_path(old.id));
-        [manifests, rest, sessions.collect()]
+        for old in inventory.sessions.values() {
+            if old.time < cutoff && inventory.lineage(old).all(|earlier| !used.contains(&earlier.id)) {
+                expired.sessions.push(session_path(old.id));
+            }
+        }
+        expired
     }
 
     /// Returns whether `other` is of a cluster that this one was copied or restored from, and that has gone on since. A drill
@@ -150,15 +165,21 @@ impl Expiry<'_> {
             && self.inventory.lineage(self.session).any(|ancestor| ancestor.cluster == *cluster)
     }
 
-    fn complete_bases(&self) -> BTreeSet<(TimelineId, u64, u32)> {
+    /// Returns the bases that have a manifest.
+    fn complete_bases(&self) -> BTreeSet<(TimelineId, BaseId)> {
         let mut bases = BTreeSet::new();
         for object in &self.inventory.objects {
             if let Object::Base { timeline, index, session, part: None, .. } = *object {
-                bases.insert((timeline, index, session));
+                bases.insert((timeline, BaseId { index, session }));
             }
         }
         bases
     }
+}
+
+fn is_of_incomplete_base(object: &Object, complete: &BTreeSet<(TimelineId, BaseId)>) -> bool {
+    let Object::Base { timeline, index, session, .. } = *object else { return false };
+    !complete.contains(&(timeline, BaseId { index, session }))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Takes bases, and schedules the inspections between them.
 
 use super::uploads::Uploads;
-use super::{Archiver, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
+use super::{Archiver, LastBase, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
 use crate::api::{BackupView, SlotSet};
 use crate::backoff::Backoff;
 use crate::encoding::text::{format_bytes, format_time};
@@ -44,7 +44,7 @@ impl Archiver<'_> {
             let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
             let mut outcome = Ok(());
             for (stream, progress) in open() {
-                let is_due = progress.base.is_none_or(|(time, size, version)| {
+                let is_due = progress.base.is_none_or(|LastBase { time, size, version }| {
                     let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
                     // An idle group needs a base only so that its segments can expire.
                     let max_age = if progress.changed_at >= time { keep.min(MAX_BASE_AGE) } else { keep };
@@ -107,16 +107,12 @@ impl Archiver<'_> {
         client.end_backup(&snapshot);
         let had_no_room = copied.as_ref().is_err_and(|error| error.code() == ErrorCode::DiskFull);
         stream.rejected_base_bytes.store(if had_no_room { base.size() } else { 0 }, Ordering::Relaxed);
-        // Once a later entry has been archived, the base is known to be from the history of this timeline.
-        let is_confirmed = || match *stream.progress.lock() {
-            Some(progress) if progress.timeline == timeline && snapshot.incarnation == incarnation => {
-                let is_followed = progress.archived > base.index;
-                stream.is_awaited.fetch_or(!is_followed, Ordering::Relaxed);
-                (is_followed || stream.has_ended.load(Ordering::Relaxed)).then_some(is_followed)
-            }
-            _ => Some(false),
-        };
-        if copied.is_err() || Backoff::up_to(POLL_INTERVAL / 5).poll(is_confirmed) != Some(true) {
+
+        // The base counts only once its manifest exists, so it can still be given up.
+        let is_kept = copied.is_ok()
+            && snapshot.incarnation == incarnation
+            && await_later_entry(stream, timeline, base.index);
+        if !is_kept {
             // What remains is deleted by the next expiry.
             let _ = objects
                 .delete((0..base.parts.len()).map(|number| timeline.part_path(&base, number)).collect());
@@ -125,7 +121,7 @@ impl Archiver<'_> {
         }
         self.write_manifest(timeline, &base)?;
         for progress in stream.progress.lock().iter_mut().filter(|progress| progress.timeline == timeline) {
-            progress.base = Some((base.time, base.size(), base.version));
+            progress.base = Some(LastBase::of(&base));
             progress.chain_bytes -= bytes_before;
         }
         stream.advanced.notify_all();
@@ -180,4 +176,19 @@ impl Archiver<'_> {
         let path = timeline.base_path(base.index, base.session, None);
         self.settings.objects.put(&path, format::seal(&path, base))
     }
+}
+
+/// Waits until an entry after `index` has been archived, which shows that a base at `index` is from the history of `timeline`.
+/// Returns false if the timeline or the stream ends first.
+fn await_later_entry(stream: &Stream, timeline: TimelineId, index: u64) -> bool {
+    let is_followed = Backoff::up_to(POLL_INTERVAL / 5).poll(|| match *stream.progress.lock() {
+        Some(progress) if progress.timeline != timeline => Some(false),
+        Some(progress) if progress.archived > index => Some(true),
+        Some(_) => {
+            stream.is_awaited.store(true, Ordering::Relaxed);
+            stream.has_ended.load(Ordering::Relaxed).then_some(false)
+        }
+        None => Some(false),
+    });
+    is_followed == Some(true)
 }

@@ -84,7 +84,7 @@ impl Archiver<'_> {
                 released: progress.archived.saturating_sub(1),
                 restorable: progress
                     .base
-                    .filter(|(time, ..)| *time < progress.until)
+                    .filter(|base| base.time < progress.until)
                     .map(|_| progress.until.max(progress.unchanged_until)),
             });
             match self.observe(&subject, self.send(group, action)) {

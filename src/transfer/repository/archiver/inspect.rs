@@ -6,7 +6,7 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::text::{format_time, pluralize};
 use crate::error::Result;
 use crate::kv::types::archive::HoldAction;
-use crate::transfer::repository::branches::{Inventory, ArchiverSession, write_marker};
+use crate::transfer::repository::branches::{ArchiverSession, Inventory, write_marker};
 use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
 use crate::transfer::repository::format::Cause;
 use crate::transfer::repository::retention::{Expiry, MAX_SILENCE_MS};
@@ -118,12 +118,14 @@ impl Archiver<'_> {
             now: wall_clock_ms(),
         };
         let expired = expiry.paths();
-        if !expired[0].is_empty() {
+        if !expired.manifests.is_empty() {
             (self.settings.report)(&format!(
                 "deleting {}",
-                pluralize(expired[0].len() as u64, "expired chain")
+                pluralize(expired.manifests.len() as u64, "expired chain")
             ));
         }
-        expired.into_iter().try_for_each(|paths| self.settings.objects.delete(paths))
+        self.settings.objects.delete(expired.manifests)?;
+        self.settings.objects.delete(expired.contents)?;
+        self.settings.objects.delete(expired.sessions)
     }
 }

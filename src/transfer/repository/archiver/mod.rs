@@ -84,11 +84,26 @@ struct Progress {
     unchanged_until: u64,
     /// The time of the last segment that may have changed the data.
     changed_at: u64,
-    /// The time, the size and the cluster version of the last base, and the size of the segments after it.
-    base: Option<(u64, u64, u32)>,
+    base: Option<LastBase>,
+    /// The size of the segments after the last base.
     chain_bytes: u64,
     /// Why the timeline must end.
     fault: Option<Cause>,
+}
+
+/// What decides when a group needs its next base.
+#[derive(Debug, Clone, Copy)]
+struct LastBase {
+    time: u64,
+    size: u64,
+    /// The cluster version that it was written with.
+    version: u32,
+}
+
+impl LastBase {
+    fn of(base: &super::format::Base) -> LastBase {
+        LastBase { time: base.time, size: base.size(), version: base.version }
+    }
 }
 
 /// What the threads of one group share.
@@ -235,10 +250,10 @@ impl Archiver<'_> {
             let state = match progress {
                 None if self.group(*group).members.is_empty() => continue,
                 Some(Progress { base: Some(_), .. }) if is_complete => continue,
-                Some(Progress { base: Some((time, ..)), until, unchanged_until, .. }) => {
+                Some(Progress { base: Some(base), until, unchanged_until, .. }) => {
                     format!(
                         "may have unarchived writes after {}",
-                        format_time(time.max(until).max(unchanged_until))
+                        format_time(base.time.max(until).max(unchanged_until))
                     )
                 }
                 _ => "has no complete base".to_owned(),

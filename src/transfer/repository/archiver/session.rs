@@ -7,7 +7,7 @@ use crate::encoding::text::{format_exact_seconds, format_time};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
 use crate::system::random_u64;
-use crate::transfer::repository::branches::{Inventory, ArchiverSession};
+use crate::transfer::repository::branches::{ArchiverSession, Inventory};
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The retention of a new repository, and that of one whose record of it has been lost.
@@ -82,7 +82,11 @@ pub(super) fn plan(
     Ok(session)
 }
 
-fn find_parent<'a>(inventory: &'a Inventory, cluster: &str, hold: &ArchiveHold) -> Option<&'a ArchiverSession> {
+fn find_parent<'a>(
+    inventory: &'a Inventory,
+    cluster: &str,
+    hold: &ArchiveHold,
+) -> Option<&'a ArchiverSession> {
     // A copy that was started with --from-cluster remembers the session of its original.
     if let Some(last) = hold.session.and_then(|id| inventory.sessions.get(&id))
         && (last.cluster == cluster || last.is_lost() || hold.is_restored)

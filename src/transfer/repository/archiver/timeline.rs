@@ -1,7 +1,7 @@
 //! Decides where the follower of a group starts.
 
 use super::follower::Follower;
-use super::{POLL_INTERVAL, Progress};
+use super::{LastBase, POLL_INTERVAL, Progress};
 use crate::backoff::Backoff;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
@@ -50,7 +50,7 @@ impl Follower<'_> {
         self.previous = last.hash;
         *self.stream.progress.lock() = Some(Progress {
             until: chain.map_or(0, |chain| chain.until),
-            base: chain.map(|chain| (chain.base.time, chain.base.size(), chain.base.version)),
+            base: chain.map(|chain| LastBase::of(chain.base)),
             chain_bytes: chain.iter().flat_map(|chain| chain.segments).map(|segment| segment.size).sum(),
             ..self.start()
         });
@@ -118,7 +118,7 @@ impl Follower<'_> {
             };
             self.archiver.persist(&self.subject, || self.archiver.write_manifest(self.timeline, &base))?;
             self.archiver.report_base(self.timeline, &base);
-            progress.base = Some((base.time, 0, base.version));
+            progress.base = Some(LastBase::of(&base));
         }
         *self.stream.progress.lock() = Some(progress);
         Some(())

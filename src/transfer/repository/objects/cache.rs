@@ -4,6 +4,7 @@ use crate::transfer::volume::free_bytes;
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -16,8 +17,8 @@ pub(super) struct Cache {
     file: File,
     length: u64,
     capacity: u64,
-    /// The offset and the size of each object, by its path.
-    index: HashMap<String, (u64, usize)>,
+    /// Where each object is in the file, by its path.
+    index: HashMap<String, Range<u64>>,
 }
 
 impl Cache {
@@ -28,9 +29,9 @@ impl Cache {
     }
 
     pub fn get(&self, path: &str) -> Option<Bytes> {
-        let (offset, size) = *self.index.get(path)?;
-        let mut object = vec![0_u8; size];
-        self.file.read_exact_at(&mut object, offset).ok()?;
+        let extent = self.index.get(path)?;
+        let mut object = vec![0_u8; (extent.end - extent.start) as usize];
+        self.file.read_exact_at(&mut object, extent.start).ok()?;
         Some(Bytes::from(object))
     }
 
@@ -38,7 +39,7 @@ impl Cache {
         let end = self.length + object.len() as u64;
         let fits = end <= self.capacity && self.index.len() < MAX_OBJECTS;
         if fits && self.file.write_all_at(object, self.length).is_ok() {
-            self.index.insert(path.to_owned(), (self.length, object.len()));
+            self.index.insert(path.to_owned(), self.length..end);
             self.length = end;
         }
     }
