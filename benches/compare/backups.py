@@ -1,9 +1,15 @@
-"""Servers that can write a backup with `back_up(path)`, and that restore one as they start if `backup` is its path."""
+"""Servers that recover from a loss.
+
+A restorable server writes a backup with `back_up(path)`, and restores one as it starts if `backup` is its path. A
+replicated server has `lose_disk()`, which returns a function that starts the replica again and waits for its copy.
+"""
 
 import re
+import shutil
 import time
+from urllib.request import urlopen
 
-from tests.harness import call
+from tests.harness import call, free_port
 
 from .servers import CATSTORE, Catstore, Kvrocks, Redis8
 from .system import run
@@ -66,3 +72,37 @@ class RestorableRedis(RestoredByCopy, Redis8):
 
 class RestorableKvrocks(RestoredByCopy, Kvrocks):
     saved, loaded = "backup", "db"
+
+
+class ReplicatedCatstore(Catstore):
+    def __init__(self, directory):
+        super().__init__(directory, replicas=3)
+
+    def lose_disk(self):
+        index = self.ports.index(self.view(role="follower").port)
+        self.processes[index].kill()
+        shutil.rmtree(self.directory / f"server-{index}")
+
+        def recover():
+            self.processes[index].start()
+            ready = f"http://127.0.0.1:{self.ports[index]}/readyz"
+            self.wait_until("the server votes again", lambda: urlopen(ready).status == 200, TIMEOUT_SECONDS)
+
+        return recover
+
+
+class ReplicatedRedis(Redis8):
+    options = '--appendonly no --save "" --repl-diskless-sync-delay 0'
+
+    def lose_disk(self):
+        port, directory = free_port(), self.directory / "replica"
+        directory.mkdir()
+
+        def has_copy():
+            return b"master_link_status:up" in call(port, "INFO", "replication")
+
+        def recover():
+            self.spawn([*self.command(port, directory), "--replicaof", "127.0.0.1", self.port])
+            self.wait_until("the replica has its copy", has_copy, TIMEOUT_SECONDS)
+
+        return recover

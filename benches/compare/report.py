@@ -28,6 +28,7 @@ CHAPTERS = {
     "Data larger than memory": ["disk", "files"],
     "Memory and restart time": ["footprint"],
     "Restoring a backup": ["restore"],
+    "Replacing a lost disk": ["lost_disk"],
     "Scale": ["keys", "groups"],
 }
 # Cases that are in a plot, or resemble another row. They still count as losses.
@@ -117,8 +118,7 @@ def _throughput_table(results, chapter, others):
     return _table(["Requests/s", "catstore", "Ratio to Redis", "Redis", *others], rows)
 
 
-def _restore_table(results):
-    case = results.case("restore", "Restore time")
+def _seconds_table(case):
     return _table(["", *case.columns], [["Seconds", *(_value(case, server, "seconds") for server in case.columns)]])
 
 
@@ -224,6 +224,7 @@ def _placeholders(results):
         "steady_minutes": f"{settings('steady').steady_seconds / 60:g}",
         "steady_rate": f"{settings('steady').steady_rate:,}",
         "restore_keys": f"{settings('restore').restore_keys:,}",
+        "lost_disk_keys": f"{settings('lost_disk').lost_disk_keys:,}",
         "sync_ms": f"{cloud.SYNC_US / 1000:g}",
         "round_trip_ms": f"{cloud.ROUND_TRIP_US / 1000:g}",
         "cloud_table": _cloud_table(results),
@@ -235,7 +236,8 @@ def _placeholders(results):
         "disk_table": _disk_table(results),
         "file_table": _file_table(results),
         "footprint_table": _footprint_table(results),
-        "restore_table": _restore_table(results),
+        "restore_table": _seconds_table(results.case("restore", "Restore time")),
+        "lost_disk_table": _seconds_table(results.case("lost_disk", "Replacing a disk")),
         "restart_at_scale": _restart_at_scale(results),
         "versions": _versions(results),
     }

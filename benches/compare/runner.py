@@ -33,6 +33,7 @@ class Settings:
     steady_seconds: float = 600
     steady_rate: int = 5000
     restore_keys: int = 10_000_000
+    lost_disk_keys: int = 5_000_000
     key_counts: tuple = (100_000, 1_000_000, 10_000_000, 30_000_000)
     group_counts: tuple = (1, 2, 4, 8)
     # Together, eight workers may use half of the CPUs. The rest is left for the load generators.
@@ -50,6 +51,7 @@ QUICK = Settings(
     steady_seconds=3,
     steady_rate=1000,
     restore_keys=20_000,
+    lost_disk_keys=20_000,
     key_counts=(1000, 10_000, 30_000),
     group_counts=(1, 2),
 )

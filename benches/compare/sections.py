@@ -11,7 +11,7 @@ from dataclasses import replace
 from tests.harness import call, encode
 
 from . import driver
-from .backups import RestorableCatstore, RestorableKvrocks, RestorableRedis
+from .backups import ReplicatedCatstore, ReplicatedRedis, RestorableCatstore, RestorableKvrocks, RestorableRedis
 from .cloud import BalancedCatstore, CloudCatstore, CloudEtcd, CloudRedis, ReadsAmongWrites, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
@@ -292,6 +292,23 @@ def restore(runner):
         runner.rounds("Restore time", "restore", {kind.name: lambda: _restore(runner, kind, data)}, count=1)
 
 
+def _replace_disk(runner, kind, data):
+    with runner.running(kind) as server:
+        server.load(data)
+        server.settle(timeout=120)
+        recover = server.lose_disk()
+        started = time.monotonic()
+        recover()
+        return {"seconds": time.monotonic() - started}
+
+
+def lost_disk(runner):
+    """The time until a replica with an empty disk has five million keys again."""
+    data = Dataset(runner.settings.lost_disk_keys, 100)
+    for kind in ReplicatedCatstore, ReplicatedRedis:
+        runner.rounds("Replacing a disk", "lost_disk", {kind.name: lambda: _replace_disk(runner, kind, data)}, count=1)
+
+
 def keys(runner):
     """A single worker with a data set that grows to 30 million keys, with a full and an empty page cache."""
     catstore, loaded = runner.start(Catstore), 0
@@ -335,6 +352,6 @@ def groups(runner):
         runner.compare(f"{name} by a cluster client", None, contenders, duration=5)
 
 
-COMPARISON = [cloud, cloud_reads, cloud_jobs, steady, restore]
+COMPARISON = [cloud, cloud_reads, cloud_jobs, steady, restore, lost_disk]
 COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
 SCALE = [keys, groups]
