@@ -16,8 +16,7 @@ const GROUPS: [(&str, &[&str]); 5] = [
 ];
 
 const FOOTER: &str = "\
-Start with `catstore server`. `catstore help COMMAND` has options and examples,
-and `man catstore` describes configuration and exit codes.";
+Start with `catstore server`. See `catstore help COMMAND` and `man catstore`.";
 
 /// One example in each paragraph. It appears in the help of the subcommands that it runs.
 const EXAMPLES: &str = include_str!("examples.txt");

@@ -164,6 +164,27 @@ fn demo_prints_short_commands_and_no_internals() {
 }
 
 #[test]
+fn settings_outlast_a_restart_with_other_options() {
+    let env = TestEnv::new();
+    let mut server = env.node_spec("server", free_port(), &[]).env("CATSTORE_DEAD_AFTER", "20m").spawn();
+    let changed = env.run_at(&server, &["settings", "--rebalance", "off", "--json"]).assert_exit(0).json();
+    assert!(changed["dead_after_ms"] == 20 * 60_000 && changed["rebalance"] == false, "{changed}");
+    env.run_at(&server, &["settings", "--replicas", "9"]).assert_exit(2);
+
+    server.stop();
+    let server = server.spec.clone().with_option("--dead-after", "1h").spawn();
+    server.wait_for_log("catstore settings");
+    assert_eq!(env.run_at(&server, &["settings", "--json"]).assert_exit(0).json(), changed);
+}
+
+#[test]
+fn verb_after_an_option_is_not_taken_for_a_file() {
+    let env = TestEnv::new();
+    let stderr = env.run(&["backup", "--master", "1", "end"]).assert_exit(2).stderr;
+    assert!(stderr.contains("put the options after `catstore backup end`"), "{stderr}");
+}
+
+#[test]
 fn help_fits_on_two_screens() {
     let env = TestEnv::new();
     let help = env.run(&["--help"]).assert_exit(0).text();
