@@ -1,8 +1,8 @@
 //! Administrative operations: status, opening and closing nodes, verification, topology changes and backups.
 
 use crate::api::{
-    BackupView, ClusterView, DrainReply, DrainRequest, MasterStatus, NodeState, Plan, PromoteReply,
-    ClusterSettings, PromoteRequest, RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
+    BackupView, ClusterSettings, ClusterView, DrainReply, DrainRequest, MasterStatus, NodeState, Plan,
+    PromoteReply, PromoteRequest, RebalanceRequest, RecoverRequest, SlowLog, Top, Verification, WorkerReport,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};

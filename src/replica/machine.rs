@@ -13,6 +13,7 @@ use super::raft::space::DiskAdmission;
 use crate::access::Tenant;
 use crate::cluster::membership::DesiredMembership;
 use crate::error::{Error, ErrorCode, Result};
+use crate::store::log::Position;
 use crate::store::record::ValuePointer;
 use crate::store::state::{State, View, WriteBatch};
 use bytes::Bytes;
@@ -24,22 +25,6 @@ const PAYLOAD_HEADER_BYTES: usize = 9;
 
 /// Identifies a waiting caller. Chosen by the host.
 pub type Ticket = u64;
-
-/// The position of an entry in the log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
-pub struct Position {
-    /// The log index.
-    pub index: u64,
-    /// The term in which the entry was proposed.
-    pub term: u64,
-}
-
-impl Position {
-    /// Returns whether a log that ends here is less up to date than one that ends at `other`.
-    pub fn is_behind(self, other: Position) -> bool {
-        (self.term, self.index) < (other.term, other.index)
-    }
-}
 
 /// The data of a log entry.
 #[derive(Debug, Clone, Default)]

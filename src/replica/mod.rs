@@ -78,8 +78,8 @@ mod runtime;
 mod test_machine;
 
 pub use machine::{
-    Account, Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Position,
-    Proposal, RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
+    Account, Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Proposal,
+    RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
 pub use raft::accounts::TimeShare;
 pub use raft::clock::GroupTime;

@@ -4,6 +4,7 @@ use super::machine::*;
 use super::raft::clock::GroupTime;
 use crate::error::Result;
 use crate::store::keys;
+use crate::store::log::Position;
 use crate::store::record::ValuePointer;
 use crate::store::record::{self, Meta, checksum};
 use crate::store::state::{State, View, WriteBatch};

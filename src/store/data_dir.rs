@@ -10,7 +10,7 @@ use super::generation::LevelDbGenerations;
 use super::identity::{self, Identity};
 use super::keys;
 use super::leveldb::LevelDbContext;
-use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog, check_matches_state};
+use super::log::{LogWrite, Membership, Position, RaftLog, SEGMENT_SIZE, SegmentLog, check_matches_state};
 use super::state::{Generations, WriteBatch};
 use super::value_log::{MAX_INLINE_SIZE, ValueLog};
 use crate::api::{NodeKind, Quarantine};
@@ -353,7 +353,7 @@ impl DataDir {
         let counters = state.live().get(&keys::COUNTERS_ROW)?.unwrap_or_default();
         let (applied, term) =
             keys::decode_applied(&counters).map_err(|error| corruption_error(&state_dir, error.detail()))?;
-        check_matches_state(&log, applied, term)
+        check_matches_state(&log, Position { index: applied, term })
             .map_err(|error| corruption_error(&log_dir, error.detail()))?;
         let start_count = self.identity.start_count + u64::from(!std::mem::take(&mut self.start_counted));
         let boot_id = current_boot_id();
@@ -405,7 +405,7 @@ impl DataDir {
         let mut stores = self.open_stores(0)?;
         self.start_counted = start_counted;
         let single_voter = ConfState { voters: vec![id], ..ConfState::default() };
-        let membership = Some((single_voter, stores.log.membership().1));
+        let membership = Some(Membership { config: single_voter, index: stores.log.membership().index });
         stores.log.write(LogWrite { membership, ..LogWrite::default() })?;
         self.close_stores(stores)
     }

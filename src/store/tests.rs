@@ -12,7 +12,7 @@ use super::disk::SystemDisk;
 use super::doubles::{MemoryGenerations, SimDisk, empty_value_log};
 use super::generation::LevelDbGenerations;
 use super::leveldb::LevelDbContext;
-use super::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
+use super::log::{LogWrite, Membership, Position, RaftLog, SEGMENT_SIZE, SegmentLog};
 use super::state::{GenerationBuilder, Generations, State, WriteBatch};
 use crate::error::{ErrorCode, Result};
 use raft::eraftpb::{ConfState, Entry};
@@ -36,7 +36,7 @@ pub(super) fn append(log: &mut dyn RaftLog, entries: Vec<Entry>) {
 
 pub(super) fn all_entries(log: &dyn RaftLog) -> Vec<Entry> {
     let mut all = Vec::new();
-    let mut low = log.truncated().0 + 1;
+    let mut low = log.truncated().index + 1;
     while low <= log.last_index() {
         let batch = log.entries(low, log.last_index() + 1, 100).unwrap();
         assert!(!batch.is_empty() && batch[0].index == low, "a read must start at the requested index");
@@ -98,8 +98,9 @@ pub(super) fn install<G: Generations>(
     mut builder: G::Builder,
     index: u64,
 ) -> Result<Arc<dyn State>> {
-    let membership = (ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, index - 1);
-    log.reset(index, 2, membership, builder.persist())?;
+    let membership =
+        Membership { config: ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, index: index - 1 };
+    log.reset(Position { index, term: 2 }, membership, builder.persist())?;
     Ok(generations.activate(builder))
 }
 

@@ -1,7 +1,7 @@
 //! An [`archive`] in a file or a pipe, as the source of a restore.
 
 use super::archive::{self, ArchiveEntry, ArchiveReader, ArchivedDatabases, EntryReader, Origin, read_error};
-use super::restore::{Outline, Sink, BackupReader};
+use super::restore::{BackupReader, Outline, Sink};
 use super::volume::copy_to_temporary_file;
 use crate::api::{CollectionPage, KeyType};
 use crate::encoding::text;

@@ -11,10 +11,11 @@ use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
 };
 use catstore::internals::replica::{
-    Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Position, Proposal,
-    RequestClass, StateMachine, Ticket, parse_payload,
+    Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Proposal, RequestClass,
+    StateMachine, Ticket, parse_payload,
 };
 use catstore::internals::store::keys::CONTROL_ROW;
+use catstore::internals::store::log::Position;
 use catstore::internals::store::state::{self, State, View, Visitor};
 use catstore::internals::store::value_log::ValueLog;
 use catstore_client::error::{Error, Result};

@@ -129,7 +129,7 @@ impl Feed<'_> {
         let log = member.core().log();
         match bug {
             Bug::WatchSkipsTruncated => {
-                query.from = query.from.max(FeedPosition::after_entry(log.truncated().0))
+                query.from = query.from.max(FeedPosition::after_entry(log.truncated().index))
             }
             Bug::WatchResumeSkips if query.from.offset > 0 => {
                 query.from = FeedPosition::after_entry(query.from.index)
@@ -170,7 +170,7 @@ impl Feed<'_> {
         if guarantee.generation != renewed.generation || guarantee.until <= now {
             *guarantee = renewed;
         }
-        match log.truncated().0 {
+        match log.truncated().index {
             discarded if discarded > guarantee.index => {
                 Err(format!("worker {id} discarded entry {discarded} before the end of the retention period"))
             }

@@ -25,8 +25,8 @@ mod view;
 
 pub use activity::{Cause, Load, Phases, Sender, SlowLog, SlowRequest, Subject, Top, TopRow};
 pub use admin::{
-    BackupView, ClusterSettings, DrainReply, DrainRequest, Obstacle, Plan, PlannedMigration, PromoteReply, PromoteRequest,
-    RebalanceRequest, RecoverRequest,
+    BackupView, ClusterSettings, DrainReply, DrainRequest, Obstacle, Plan, PlannedMigration, PromoteReply,
+    PromoteRequest, RebalanceRequest, RecoverRequest,
 };
 pub use changed_key::{ChangedKey, WatchReset};
 pub use database_admin::{

@@ -38,9 +38,9 @@ pub use recover::{RecoveredTopology, recover};
 
 use super::messages::RegisterRequest;
 use crate::api::slots::{SLOT_COUNT, SlotRange, SlotTable};
-use crate::api::{ClusterSettings, 
-    ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry, NodeKind, RemovalReason,
-    SlotSet, short_name,
+use crate::api::{
+    ClusterSettings, ClusterView, DatabaseSettings, GroupView, MemberView, MigrationTask, NodeEntry,
+    NodeKind, RemovalReason, SlotSet, short_name,
 };
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

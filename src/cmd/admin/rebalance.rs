@@ -66,7 +66,8 @@ impl Args {
     /// Prints the plan and waits for its migrations to finish.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect()?;
-        let request = RebalanceRequest { dry_run: self.dry_run, accept_fewer_copies: self.accept_fewer_copies };
+        let request =
+            RebalanceRequest { dry_run: self.dry_run, accept_fewer_copies: self.accept_fewer_copies };
         let mut plan = client.rebalance(request)?;
         output::write(describe(&plan).as_bytes())?;
         if self.dry_run || self.no_wait || is_complete(&plan) {

@@ -93,13 +93,21 @@ impl Args {
         let Some(role) = &self.role else {
             if self.file.exists() {
                 let detail = format!("{} already exists", self.file.display());
-                return Err(Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role"));
+                return Err(
+                    Error::new(ErrorCode::Conflict, detail).hint("use it, or add a token with --role")
+                );
             }
             create_token_file(&self.file)?;
             return print_path(&self.file);
         };
         if !self.file.exists() {
-            let request = Request { token_file: &self.file, hosts: &[], added_names: &[], dropped_names: &[], new_ca: false };
+            let request = Request {
+                token_file: &self.file,
+                hosts: &[],
+                added_names: &[],
+                dropped_names: &[],
+                new_ca: false,
+            };
             if request.sign_of_ca().is_some() {
                 return Err(Error::new(ErrorCode::Usage, format!("{} does not exist", self.file.display()))
                     .hint("name the cluster's token file as the first argument, or run this command in its directory"));
@@ -135,7 +143,9 @@ fn create_token_file(path: &Path) -> Result<()> {
 }
 
 fn print_path(token_file: &Path) -> Result<()> {
-    output::eprint_if_terminal("pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:");
+    output::eprint_if_terminal(
+        "pass this file to nodes and clients with --token-file or $CATSTORE_TOKEN_FILE:",
+    );
     let path = std::path::absolute(token_file).unwrap_or_else(|_| token_file.to_owned());
     output::write(format!("{}\n", path.display()).as_bytes())
 }

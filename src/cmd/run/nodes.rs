@@ -4,7 +4,10 @@ use super::demo;
 use crate::api::ClusterSettings;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cmd::options::{NodeArgs, masters_or_default, parse_dead_after, parse_duration, parse_move_rate, parse_name, parse_peer, parse_size};
+use crate::cmd::options::{
+    NodeArgs, masters_or_default, parse_dead_after, parse_duration, parse_move_rate, parse_name, parse_peer,
+    parse_size,
+};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;

@@ -287,7 +287,8 @@ impl CutOverArgs {
         };
         let seconds = pause.as_secs_f64();
         let address = &source.address;
-        let text = format!("{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n");
+        let text =
+            format!("{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n");
         output::write(text.as_bytes())
     }
 }

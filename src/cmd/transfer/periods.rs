@@ -27,9 +27,13 @@ pub struct Args {
 impl Args {
     pub fn run(&self) -> Result<()> {
         match &self.repository {
-            Some(location) if Objects::is_repository(location) => list(&Objects::open(location)?, self.branch),
-            Some(location) => Err(Error::new(ErrorCode::Usage, format!("{} is not a repository", location.display()))
-                .hint("name the directory or the s3:// URL of `catstore backup --follow`")),
+            Some(location) if Objects::is_repository(location) => {
+                list(&Objects::open(location)?, self.branch)
+            }
+            Some(location) => {
+                Err(Error::new(ErrorCode::Usage, format!("{} is not a repository", location.display()))
+                    .hint("name the directory or the s3:// URL of `catstore backup --follow`"))
+            }
             None => {
                 let client = self.client.connect_patiently()?;
                 list(&OpenRepository::open(None, Some(&client), &self.client)?.objects, self.branch)

@@ -19,7 +19,7 @@ use crate::transfer::repository::objects::Objects;
 use crate::transfer::repository::restore::Moment;
 use crate::transfer::repository::window::Reader;
 use crate::transfer::repository::{archiver, branches, recent};
-use crate::transfer::restore::{Action, RestoreOptions, Restored, Sink, BackupReader};
+use crate::transfer::restore::{Action, BackupReader, RestoreOptions, Restored, Sink};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};

@@ -16,7 +16,7 @@ use crate::transfer::groups::{self, Attempt};
 use crate::transfer::libraries;
 use crate::transfer::loader::Loader;
 use crate::transfer::overlap::{Consent, Overlap, OverlapFinder};
-use crate::transfer::restore::{Action, Outline, RestoreOptions, Restored, Sink, BackupReader, Writer};
+use crate::transfer::restore::{Action, BackupReader, Outline, RestoreOptions, Restored, Sink, Writer};
 use std::collections::BTreeMap;
 
 const LIVE_ADVICE: &str = "`catstore undo` reverts a mistake and keeps later writes; --db DATABASE --into-db NAME restores into \

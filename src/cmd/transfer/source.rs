@@ -28,7 +28,11 @@ pub(super) struct OpenRepository {
 
 impl OpenRepository {
     /// Opens the repository at `location`, or else the one that the cluster is archived to.
-    pub fn open(location: Option<&Path>, client: Option<&Client>, args: &ClientArgs) -> Result<OpenRepository> {
+    pub fn open(
+        location: Option<&Path>,
+        client: Option<&Client>,
+        args: &ClientArgs,
+    ) -> Result<OpenRepository> {
         let location = match location {
             Some(location) => location.to_owned(),
             None => default_repository(client, args)?.into(),

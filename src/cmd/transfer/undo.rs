@@ -95,8 +95,8 @@ impl Args {
         let unchanged = |error: Error| error.context("nothing was changed");
         let (window, period) = self.window()?;
         let client = self.client.connect_patiently()?;
-        let source =
-            OpenRepository::open(self.repository.as_deref(), Some(&client), &self.client).map_err(unchanged)?;
+        let source = OpenRepository::open(self.repository.as_deref(), Some(&client), &self.client)
+            .map_err(unchanged)?;
         let reader = source.reader(Some(&client));
         let selection = self.selection(&client, reader).map_err(unchanged)?;
         let mut undo =

@@ -63,7 +63,7 @@ impl Group {
         let effort = if request.is_read_only() { Effort::Long } else { Effort::Heavy };
         let mut response = batch.evaluate(&request, effort).unwrap();
         let payload = batch.finish().unwrap().payload.into();
-        let at = crate::replica::Position { index: self.entries.len() as u64 + 1, term: 1 };
+        let at = crate::store::log::Position { index: self.entries.len() as u64 + 1, term: 1 };
         match self.machine.apply(&*state, at, &payload).unwrap().effect {
             Effect::Replace(rows) => drop(self.stores.1.replace(&rows, &mut self.stores.0).unwrap()),
             Effect::Write(mut rows) => {

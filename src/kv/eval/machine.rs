@@ -17,9 +17,10 @@ use crate::kv::txn::{Config, DeletionHistory, Environment, ExpiryCursors, Publis
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::replica::{
-    Account, Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, Position, RequestClass,
+    Account, Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, RequestClass,
     StateMachine, Ticket, parse_payload,
 };
+use crate::store::log::Position;
 use crate::store::record::ValuePointer;
 use crate::store::state::{self, State, View};
 use crate::store::{keys, record};

@@ -10,7 +10,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
 use crate::kv::txn::Txn;
-use crate::kv::txn::clients::sessions::{Remembered, SessionRecord, SessionId, now, open};
+use crate::kv::txn::clients::sessions::{Remembered, SessionId, SessionRecord, now, open};
 use crate::kv::txn::strings::chunks::UploadId;
 use crate::kv::types::command::Command;
 use crate::kv::types::key::KeyCommand;

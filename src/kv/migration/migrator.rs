@@ -11,7 +11,9 @@ use super::transfer::TransferChunk;
 use crate::api::slots::{SlotTable, database_slots};
 use crate::api::{DatabasePolicy, DatabaseSettings, MigrationPhase, MigrationProgress, MigrationTask};
 use crate::kv::model::ControlState;
-use crate::kv::model::migrations::{Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition};
+use crate::kv::model::migrations::{
+    Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition,
+};
 use std::collections::BTreeMap;
 
 /// The slots are frozen only if at most this many changes are left to send.

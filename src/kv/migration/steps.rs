@@ -10,7 +10,8 @@ use crate::api::{DatabasePolicy, MigrationTask, SlotSet};
 use crate::error::{Error, ErrorCode};
 use crate::kv::model::entry::Instruction;
 use crate::kv::model::migrations::{
-    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, SourceEntry, Throttle, TransferPosition,
+    InPhase, Incoming, Migrations, OutPhase, Outgoing, OwnershipPeriod, SourceEntry, Throttle,
+    TransferPosition,
 };
 use crate::kv::model::{DatabaseState, Failure, Reply, WholeUse};
 use crate::kv::txn::Txn;

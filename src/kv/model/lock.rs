@@ -31,9 +31,9 @@ pub struct LockClaim {
 impl Lock {
     /// Returns the error for anyone else who tries to write.
     pub fn error(&self) -> Error {
-        Error::new(ErrorCode::Locked, self.describe()).outcome(ErrorOutcome::NothingWritten).hint(
-            "complete it with `catstore import cut-over URL`, or end it with `catstore import unlock`",
-        )
+        Error::new(ErrorCode::Locked, self.describe())
+            .outcome(ErrorOutcome::NothingWritten)
+            .hint("complete it with `catstore import cut-over URL`, or end it with `catstore import unlock`")
     }
 
     pub fn describe(&self) -> String {

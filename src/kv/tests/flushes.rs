@@ -107,7 +107,11 @@ fn flush_looks_like_deleting_every_key() {
     let published = flushing.machine.publish();
     assert_eq!((published.counters.keys, published.counters.unreferenced), (0, 0));
     assert!(published.control.floors.is_empty());
-    assert!(flushing.rows().keys().all(|row| keys::slot_of(row).is_none()));
+    flushing.check_counts();
+    let rows = flushing.rows();
+    let left = rows.keys().filter(|row| keys::slot_of(row).is_some());
+    let kinds = Vec::from_iter(left.map(|row| keys::kind_of(row).unwrap().name));
+    assert!(kinds.iter().all(|kind| *kind == "key count"), "{kinds:?}");
 }
 
 #[test]

@@ -15,13 +15,12 @@ use crate::encoding::codec::Blob;
 use crate::error::{ErrorCode, Result};
 use crate::kv::model::{KeyCount, entry};
 use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, Position,
-    StateMachine as _,
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, StateMachine as _,
 };
 use crate::store::data_dir::FreeSpace;
 use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::keys;
-use crate::store::log::SegmentLog;
+use crate::store::log::{Position, SegmentLog};
 use crate::store::record::checksum;
 use crate::store::state::{Generations as _, View, Visitor};
 use crate::store::value_log::ValueLog;

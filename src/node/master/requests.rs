@@ -6,8 +6,8 @@
 
 use super::{Master, rejection_error};
 use crate::api::{
-    DrainReply, DrainRequest, NodeEntry, NodeKind, Plan, PromoteReply, PromoteRequest, Quarantine,
-    ClusterSettings, RebalanceRequest, RemovalReason, WorkerReport,
+    ClusterSettings, DrainReply, DrainRequest, NodeEntry, NodeKind, Plan, PromoteReply, PromoteRequest,
+    Quarantine, RebalanceRequest, RemovalReason, WorkerReport,
 };
 use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
@@ -362,7 +362,11 @@ pub async fn change_settings(
 }
 
 /// Applies the operator's `change`, and returns all settings.
-pub async fn configure(master: &Master, change: ClusterSettings, deadline: Instant) -> Result<ClusterSettings> {
+pub async fn configure(
+    master: &Master,
+    change: ClusterSettings,
+    deadline: Instant,
+) -> Result<ClusterSettings> {
     change_settings(master, |settings| *settings = settings.with(change), deadline).await?;
     if change.rebalance == Some(false) {
         cancel_rebalance(&LeadingMaster::new(master, deadline)?).await?;
@@ -429,9 +433,8 @@ async fn drain_group(leader: &LeadingMaster<'_>, group: u32, request: DrainReque
     if !request.undo && !entry.draining {
         planning::check_drain(&after, &reports, group)?;
     } else if !request.undo && topology.migrations.is_empty() {
-        let hint = format!(
-            "the drain continues once there is room; to end it, run `catstore drain cancel {group}`"
-        );
+        let hint =
+            format!("the drain continues once there is room; to end it, run `catstore drain cancel {group}`");
         planning::check_drain(&after, &reports, group).map_err(|error| error.hint(hint))?;
     }
     if !request.dry_run {

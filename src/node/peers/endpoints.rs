@@ -2,8 +2,8 @@
 
 use crate::access::{Caller, DatabaseId, Tenant};
 use crate::api::{
-    ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind, PromoteRequest,
-    ClusterSettings, RebalanceRequest, RecoverRequest,
+    ClusterSettings, ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind,
+    PromoteRequest, RebalanceRequest, RecoverRequest,
 };
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{

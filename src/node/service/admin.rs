@@ -271,7 +271,9 @@ async fn execute(
             let node = Arc::clone(node);
             json(&blocking(move || recover_masters(&node, request.dry_run)).await?)
         }
-        AdminRequest::Settings(change) => json(&requests::configure(&*node.master()?, change, deadline).await?),
+        AdminRequest::Settings(change) => {
+            json(&requests::configure(&*node.master()?, change, deadline).await?)
+        }
         AdminRequest::Rebalance(request) => {
             json(&requests::rebalance(&*node.master()?, request, deadline).await?)
         }

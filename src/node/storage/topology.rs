@@ -7,10 +7,11 @@ use crate::cluster::membership::{DesiredMembership, desired_master_membership};
 use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
-    Applied, BatchContext, DiskAdmission, Effect, Effort, Evaluator, Payload, Position, Proposal,
-    RequestClass, StateMachine, begin_payload, parse_payload,
+    Applied, BatchContext, DiskAdmission, Effect, Effort, Evaluator, Payload, Proposal, RequestClass,
+    StateMachine, begin_payload, parse_payload,
 };
 use crate::store::keys;
+use crate::store::log::Position;
 use crate::store::state::{State, View, WriteBatch};
 use std::sync::Arc;
 

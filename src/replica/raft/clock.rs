@@ -43,15 +43,24 @@ pub struct GroupClock {
     synchronized: bool,
     /// Since when all heartbeats have been behind [`GroupClock::running`].
     behind_since: Option<u64>,
-    /// The term in which this member last read the clock as the leader, and that reading.
-    last: (u64, GroupTime),
+    /// This member's last reading as the leader.
+    last: GroupTime,
+    /// The term of that reading.
+    last_term: u64,
 }
 
 impl GroupClock {
     /// Initializes the clock from the wall clock at startup.
     pub fn new(now: u64, wall_clock: u64) -> GroupClock {
         let wall = wall_clock as i64 - now as i64;
-        GroupClock { running: wall, wall, synchronized: false, behind_since: None, last: Default::default() }
+        GroupClock {
+            running: wall,
+            wall,
+            synchronized: false,
+            behind_since: None,
+            last: GroupTime::default(),
+            last_term: 0,
+        }
     }
 
     /// Records a reading of the wall clock.
@@ -85,12 +94,14 @@ impl GroupClock {
 
     /// Reads the clock on the leader of `term`, which must have applied all entries of earlier terms.
     pub fn read(&mut self, now: u64, term: u64, logged: GroupTime) -> GroupTime {
-        let (last, expected, max_ahead) = match self.last {
-            (last_term, last) if last_term == term => {
-                (last, now.saturating_add_signed(self.running), TOLERANCE)
-            }
-            _ => (logged, self.take_over(now, logged), TAKEOVER_TOLERANCE),
-        };
+        // Within a term, the clock continues from the last reading. A new leader continues from the log.
+        let is_same_term = self.last_term == term;
+        let last = if is_same_term { self.last } else { logged };
+        let expected =
+            if is_same_term { now.saturating_add_signed(self.running) } else { self.take_over(now, logged) };
+        let max_ahead = if is_same_term { TOLERANCE } else { TAKEOVER_TOLERANCE };
+
+        // Follow the wall clock while it agrees. If it has jumped, the offset absorbs the jump, so that no TTL changes.
         let wall_clock = now as i64 + self.wall;
         let mut wall_offset = last.wall_offset;
         let error = wall_clock - wall_offset - expected as i64;
@@ -105,7 +116,8 @@ impl GroupClock {
         let time = GroupTime { clock: (wall_clock - wall_offset).max(last.clock as i64) as u64, wall_offset };
         self.running = time.clock as i64 - now as i64;
         self.synchronized = true;
-        self.last = (term, time);
+        self.last = time;
+        self.last_term = term;
         time
     }
 

@@ -19,8 +19,7 @@ use super::storage::LogStorage;
 use crate::api::RaftRole;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::Position;
-use crate::store::log::{LogSync, LogWrite, RaftLog};
+use crate::store::log::{LogSync, LogWrite, Membership, Position, RaftLog};
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
 use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
@@ -79,11 +78,20 @@ pub struct Ready {
     pub messages: Vec<Message>,
     /// A snapshot that must replace the state before anything is written.
     pub snapshot: Option<Snapshot>,
-    /// Each confirmed round, with the index that must be applied before its reads proceed.
-    pub confirmed: Vec<(u64, u64)>,
+    /// The rounds of heartbeats that a quorum has answered.
+    pub confirmed: Vec<ConfirmedRound>,
     /// Messages that must not be sent until the write has been synced.
     held: Vec<Message>,
     inner: raft::Ready,
+}
+
+/// A round of heartbeats that has shown this member to be the leader.
+#[derive(Debug, Clone, Copy)]
+pub struct ConfirmedRound {
+    /// The number that [`Core::start_round`] returned.
+    pub number: u64,
+    /// The index that must be applied before the reads of the round proceed.
+    pub read_index: u64,
 }
 
 /// The work to do after a write. The caller must send `messages`, apply `committed`, and then call
@@ -115,7 +123,8 @@ pub struct Core<L: RaftLog> {
     syncing: Option<Syncing>,
     /// The number of the last [`Ready`].
     last_ready: u64,
-    applied: (u64, u64),
+    /// The last entry that was applied. Its term is 0 until one has been applied since the start.
+    applied: Position,
     membership: ConfState,
     promise: u64,
     lease: Lease,
@@ -146,7 +155,7 @@ impl<L: RaftLog> Core<L> {
             max_committed_size_per_ready: 16 * MAX_MESSAGE,
             ..Config::default()
         };
-        let membership = log.membership().0;
+        let membership = log.membership().config;
         let storage = LogStorage::new(log, applied);
         let stored_state = storage.log.hard_state();
         let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -162,7 +171,7 @@ impl<L: RaftLog> Core<L> {
             stored_state,
             syncing: None,
             last_ready: 0,
-            applied: (applied, 0),
+            applied: Position { index: applied, term: 0 },
             membership,
             // This member may have promised not to vote just before it restarted.
             promise: now + PROMISE_MS,
@@ -249,7 +258,7 @@ impl<L: RaftLog> Core<L> {
         if term >= self.node.raft.term {
             self.last_contact.insert(from, now);
         }
-        let last_entry = (message.log_term, message.index);
+        let last_entry = Position { index: message.index, term: message.log_term };
         // raft-rs rejects only stale or misdirected messages. The sender recovers after a timeout.
         if let Err(error) = self.drive(|node| node.step(message)) {
             log::debug!("Raft rejected a message: {error}");
@@ -266,14 +275,14 @@ impl<L: RaftLog> Core<L> {
     }
 
     /// Avoids a second election timeout, which Redis commands would not outlast, if this member is collecting pre-votes
-    /// while `rival` does. `last_entry` is the term and index at which the rival's log ends. No vote is affected.
-    fn meet_rival(&mut self, rival: u64, last_entry: (u64, u64)) {
+    /// while `rival` does. `last_entry` is where the rival's log ends. No vote is affected.
+    fn meet_rival(&mut self, rival: u64, last_entry: Position) {
+        let own_entry = self.last();
         let raft = &mut self.node.raft;
         if raft.state != StateRole::PreCandidate || !raft.promotable() {
             return;
         }
-        let own_entry = (raft.raft_log.last_term(), raft.raft_log.last_index());
-        if own_entry > last_entry {
+        if last_entry.is_behind(own_entry) {
             // The rival may have ignored this member because of its promise, which has now ended. Ask again. If that
             // fails, the election timer still runs.
             let _ = self.drive(RawNode::campaign);
@@ -303,13 +312,13 @@ impl<L: RaftLog> Core<L> {
         self.node.raft.lead_transferee.is_some()
     }
 
-    /// Proposes an entry, and returns its index and term.
+    /// Proposes an entry, and returns its position.
     ///
     /// # Errors
     ///
     /// Returns `NotLeader` if this member cannot propose, or `NoQuorum` if there is too much uncommitted data. In
     /// both cases, nothing was written.
-    pub fn propose(&mut self, context: Vec<u8>, data: Bytes) -> Result<(u64, u64)> {
+    pub fn propose(&mut self, context: Vec<u8>, data: Bytes) -> Result<Position> {
         self.check_may_propose()?;
         let previous = self.node.raft.raft_log.last_index();
         // `RawNode::propose` cannot share the data with the caller.
@@ -324,7 +333,7 @@ impl<L: RaftLog> Core<L> {
         })?;
         let index = self.node.raft.raft_log.last_index();
         assert_eq!(index, previous + 1, "a proposal does not follow the last entry");
-        Ok((index, self.node.raft.term))
+        Ok(Position { index, term: self.term() })
     }
 
     /// Starts a round of heartbeats and returns its number, which appears in [`Ready::confirmed`] unless the
@@ -349,8 +358,12 @@ impl<L: RaftLog> Core<L> {
 
     /// Whether entries may be synced in the background.
     fn may_defer(&self) -> bool {
-        let raft = &self.node.raft;
-        self.is_leader() && (raft.term, raft.vote) == (self.stored_state.term, self.stored_state.vote)
+        self.is_leader() && self.has_stored(self.term(), self.node.raft.vote)
+    }
+
+    /// Returns whether this term and this vote are the ones on the disk.
+    fn has_stored(&self, term: u64, vote: u64) -> bool {
+        term == self.stored_state.term && vote == self.stored_state.vote
     }
 
     /// Returns the pending work, if any.
@@ -369,15 +382,17 @@ impl<L: RaftLog> Core<L> {
         let mut immediate = inner.take_messages();
         let mut held = Vec::new();
         self.forfeit_lease_on_transfer(&immediate);
-        let votes = |state: &HardState| (state.term, state.vote);
-        if inner.hs().is_some_and(|now| votes(now) != votes(&self.stored_state)) {
+        if inner.hs().is_some_and(|state| !self.has_stored(state.term, state.vote)) {
             // raft-rs lets a leader send immediately, even if the vote that elected it has not been synced
             // yet.
             held = std::mem::take(&mut immediate);
         }
-        let rounds = inner.take_read_states().into_iter();
-        let confirmed =
-            rounds.filter_map(|round| Some((self.confirm(&round.request_ctx)?, round.index))).collect();
+        let mut confirmed = Vec::new();
+        for state in inner.take_read_states() {
+            if let Some(number) = self.confirm(&state.request_ctx) {
+                confirmed.push(ConfirmedRound { number, read_index: state.index });
+            }
+        }
         let snapshot = (!inner.snapshot().is_empty()).then(|| inner.snapshot().clone());
         Ok(Some(Ready { messages: immediate, snapshot, confirmed, held, inner }))
     }
@@ -393,18 +408,24 @@ impl<L: RaftLog> Core<L> {
         let mut entries = inner.take_entries();
         let mut committed = inner.take_committed_entries();
         self.last_ready = inner.number();
+
+        // A leader's entries wait for the next background sync. Raft counts them as its own only after that.
         if self.may_defer() && (!entries.is_empty() || self.has_unsynced()) {
             self.node.mut_store().unwritten.append(&mut entries);
             self.node.advance_append_async(inner);
             return Ok(Written { messages, committed });
         }
-        let commit = self.node.raft.raft_log.committed;
-        // This causes no sync of its own: the log stores the commit index with its next frame.
-        let piggybacks = commit > self.stored_state.commit;
-        let with_commit = || HardState { commit, ..self.stored_state.clone() };
-        let hard_state = inner.hs().cloned().or_else(|| piggybacks.then(with_commit));
+
+        // Everything else is synced now, before the messages that rely on it are released.
+        let mut hard_state = inner.hs().cloned();
+        if hard_state.is_none() && self.commit() > self.stored_state.commit {
+            // This causes no sync of its own: the log stores the commit index with its next frame.
+            hard_state = Some(HardState { commit: self.commit(), ..self.stored_state.clone() });
+        }
+        if let Some(state) = &hard_state {
+            self.stored_state = state.clone();
+        }
         if !entries.is_empty() || hard_state.is_some() {
-            self.stored_state = hard_state.clone().unwrap_or_else(|| self.stored_state.clone());
             self.log_mut().write(LogWrite { entries, hard_state, ..LogWrite::default() })?;
         }
         let mut light = self.node.advance_append(inner);
@@ -476,28 +497,30 @@ impl<L: RaftLog> Core<L> {
         self.syncing.as_ref().map_or_else(|| self.log().last_index(), |syncing| syncing.synced_index)
     }
 
-    /// Notifies Raft that the state machine has applied up to the entry at (`index`, `term`).
-    pub fn applied(&mut self, now: u64, index: u64, term: u64) {
+    /// Notifies Raft that the state machine has applied up to the entry at `position`.
+    pub fn applied(&mut self, now: u64, position: Position) {
+        let Position { index, term } = position;
         assert!(index <= self.commit(), "entry {index} was applied before its commit");
         assert!(
-            index >= self.applied.0 && term >= self.applied.1,
+            index >= self.applied.index && term >= self.applied.term,
             "entry {index} of term {term} was applied after {:?}",
             self.applied
         );
-        let first = self.applied.1 < term;
-        self.applied = (index, term);
+        let is_first_of_term = self.applied.term < term;
+        self.applied = position;
         self.node.mut_store().applied = index;
         self.node.advance_apply_to(index);
-        if first && term == self.node.raft.term {
+        // A new leader can serve reads from now on, so it needs its lease at once.
+        if is_first_of_term && term == self.node.raft.term {
             self.renew_lease(now);
         }
     }
 
-    /// Records that a snapshot at (`index`, `term`) has replaced the state and the log.
-    pub fn installed(&mut self, index: u64, term: u64) {
-        self.membership = self.node.store().log.membership().0;
-        self.applied = (index, term);
-        self.node.mut_store().applied = index;
+    /// Records that a snapshot at `position` has replaced the state and the log.
+    pub fn installed(&mut self, position: Position) {
+        self.membership = self.node.store().log.membership().config;
+        self.applied = position;
+        self.node.mut_store().applied = position.index;
     }
 
     /// Applies and syncs the membership change at `index`. It is ignored if it was proposed in another
@@ -507,7 +530,7 @@ impl<L: RaftLog> Core<L> {
     ///
     /// Returns any error from [`RaftLog::write`].
     pub fn change_membership(&mut self, change: &ConfChangeV2, incarnation: u64, index: u64) -> Result<()> {
-        if index <= self.node.store().log.membership().1 || incarnation != self.incarnation {
+        if index <= self.node.store().log.membership().index || incarnation != self.incarnation {
             return Ok(());
         }
         let membership = match self.node.apply_conf_change(change) {
@@ -520,7 +543,8 @@ impl<L: RaftLog> Core<L> {
         };
         self.lease.drop_all();
         self.membership = membership.clone();
-        let write = LogWrite { membership: Some((membership, index)), ..LogWrite::default() };
+        let write =
+            LogWrite { membership: Some(Membership { config: membership, index }), ..LogWrite::default() };
         self.log_mut().write(write)?;
         self.step_down_if_removed();
         Ok(())
@@ -531,11 +555,9 @@ impl<L: RaftLog> Core<L> {
     /// leader, and it could then confirm reads without a real quorum.
     fn step_down_if_removed(&mut self) {
         let raft = &mut self.node.raft;
-        let votes = |half: &[u64]| half.contains(&raft.id);
-        if raft.state != StateRole::Leader
-            || votes(&self.membership.voters)
-            || votes(&self.membership.voters_outgoing)
-        {
+        let is_voter =
+            self.membership.voters.contains(&raft.id) || self.membership.voters_outgoing.contains(&raft.id);
+        if raft.state != StateRole::Leader || is_voter {
             return;
         }
         log::info!("stepping down: this leader is no longer a voter");
@@ -566,12 +588,12 @@ impl<L: RaftLog> Core<L> {
     /// Returns whether this member is the leader and has applied an entry of the current term, and thus all earlier
     /// entries.
     pub fn has_caught_up(&self) -> bool {
-        self.is_leader() && self.applied.1 == self.node.raft.term
+        self.is_leader() && self.applied.term == self.node.raft.term
     }
 
     /// Returns whether this member is the leader and has applied every entry in its log.
     pub fn has_applied_entire_log(&self) -> bool {
-        self.has_caught_up() && self.applied.0 == self.last_index()
+        self.has_caught_up() && self.applied.index == self.last_index()
     }
 
     /// Returns whether this member is a leader that can start a membership change.
@@ -586,23 +608,29 @@ impl<L: RaftLog> Core<L> {
         if raft.state != StateRole::Leader {
             return u64::MAX;
         }
-        let needed = raft.prs().iter().filter(|(id, _)| {
-            **id != raft.id
-                && self
-                    .last_contact
-                    .get(id)
-                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < 10 * ACTIVE_MS)
-        });
-        needed
-            .map(|(_, progress)| progress.matched.max(progress.pending_snapshot) + 1)
-            .min()
-            .unwrap_or(u64::MAX)
+        let mut lowest = u64::MAX;
+        for (id, progress) in raft.prs().iter() {
+            if *id != raft.id && self.has_heard_from(*id, now, 10 * ACTIVE_MS) {
+                lowest = lowest.min(progress.matched.max(progress.pending_snapshot) + 1);
+            }
+        }
+        lowest
+    }
+
+    /// Returns whether a message of `peer` has arrived in the last `period` milliseconds.
+    fn has_heard_from(&self, peer: u64, now: u64, period: u64) -> bool {
+        self.last_contact.get(&peer).is_some_and(|at| now.saturating_sub(*at) < period)
+    }
+
+    /// Returns whether `id` is this member, or a peer that it has recently heard from.
+    fn is_active(&self, id: u64, now: u64) -> bool {
+        id == self.id() || self.has_heard_from(id, now, ACTIVE_MS)
     }
 
     /// Discards the log up to `index`, which must be applied and flushed.
     pub fn truncate_log(&mut self, index: u64) -> Result<()> {
-        let index = index.min(self.applied.0);
-        if index > self.node.store().log.truncated().0 {
+        let index = index.min(self.applied.index);
+        if index > self.node.store().log.truncated().index {
             self.log_mut().compact_to(index)?;
         }
         Ok(())
@@ -617,7 +645,7 @@ impl<L: RaftLog> Core<L> {
     fn lease_until(&self) -> u64 {
         let raft = &self.node.raft;
         let settled = raft.state == StateRole::Leader
-            && self.applied.1 == raft.term
+            && self.applied.term == raft.term
             && self.membership.voters_outgoing.is_empty()
             && self.membership.voters.contains(&raft.id);
         if !settled {
@@ -679,24 +707,21 @@ impl<L: RaftLog> Core<L> {
 
     /// Returns whether this member is a leader that has caught up, and has recently heard from a quorum.
     pub fn leads_quorum(&self, now: u64) -> bool {
-        let is_active = |id: &&u64| {
-            **id == self.id()
-                || self.last_contact.get(id).is_some_and(|at| now.saturating_sub(*at) < ACTIVE_MS)
-        };
-        let has_majority =
-            |half: &[u64]| half.is_empty() || 2 * half.iter().filter(is_active).count() > half.len();
         self.has_caught_up()
-            && has_majority(&self.membership.voters)
-            && has_majority(&self.membership.voters_outgoing)
+            && self.is_majority_active(&self.membership.voters, now)
+            && self.is_majority_active(&self.membership.voters_outgoing, now)
+    }
+
+    /// Returns whether most of `voters` are active. The outgoing voters are empty unless the configuration is joint.
+    fn is_majority_active(&self, voters: &[u64], now: u64) -> bool {
+        let active = voters.iter().filter(|id| self.is_active(**id, now)).count();
+        voters.is_empty() || 2 * active > voters.len()
     }
 
     /// Returns the peers that this member has recently heard from.
     pub fn active(&self, now: u64) -> Vec<u64> {
-        let recent = self
-            .last_contact
-            .iter()
-            .filter(|(_, last_contact)| now.saturating_sub(**last_contact) < ACTIVE_MS);
-        recent.map(|(id, _)| *id).collect()
+        let peers = self.last_contact.keys().copied();
+        peers.filter(|peer| self.has_heard_from(*peer, now, ACTIVE_MS)).collect()
     }
 
     /// Returns the last index that each other voter has synced to its log. Meaningful only on the leader.
@@ -736,11 +761,7 @@ impl<L: RaftLog> Core<L> {
         let last = raft.raft_log.last_index();
         let peers = raft.prs().iter().map(|(id, progress)| {
             let own = *id == raft.id;
-            let active = own
-                || self
-                    .last_contact
-                    .get(id)
-                    .is_some_and(|last_contact| now.saturating_sub(*last_contact) < ACTIVE_MS);
+            let active = self.is_active(*id, now);
             // After a snapshot, a peer stays in the probe state until there is something to send.
             let caught_up = own
                 || progress.state != ProgressState::Snapshot

@@ -6,13 +6,13 @@
 
 use super::handover::Health;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::Position;
+use crate::store::log::Position;
 use protobuf::Message as _;
 use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-const VERSION: u8 = 6;
+const VERSION: u8 = 7;
 /// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
 
@@ -37,9 +37,14 @@ pub struct Run {
     pub id: u64,
 }
 
-/// A member's durable term, and the index of its last durable entry if that is of this term. It never decreases, unless
-/// the disk is rolled back.
-pub type Watermark = (u64, u64);
+/// How far a member's durable state has come. It never decreases, unless the disk is rolled back.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Watermark {
+    /// The durable term.
+    pub term: u64,
+    /// The index of the last durable entry if that is of this term, or else 0.
+    pub index: u64,
+}
 
 /// What a member says about itself, and what it knows about the recipient.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +57,8 @@ pub struct Header {
     pub applied: u64,
     /// See [`super::core::Core::leads_quorum`].
     pub leads_quorum: bool,
+    /// Whether the sender is the leader and holds its lease, so that no later leader can have been elected.
+    pub holds_lease: bool,
     /// Whether the configuration of the sender has several voters.
     pub is_replicated: bool,
     pub health: Health,
@@ -97,7 +104,7 @@ pub fn encode_request(sender: &Sender, to: u64, request: &[u8]) -> Vec<u8> {
 ///
 /// Returns any error from [`open`].
 pub fn open_request<'a>(bytes: &'a [u8], own: &Sender) -> Result<&'a [u8]> {
-    let (_, _, _, requests) = unpack(bytes, own)?;
+    let requests = unpack(bytes, own)?.messages;
     requests.first().map(|request| &request[..]).ok_or_else(|| malformed("contains no request"))
 }
 
@@ -107,7 +114,7 @@ pub fn open_request<'a>(bytes: &'a [u8], own: &Sender) -> Result<&'a [u8]> {
 ///
 /// Returns `BadRequest` if the envelope is malformed, or `Conflict` if it is not meant for the member `own`.
 pub fn open(bytes: &[u8], own: &Sender) -> Result<Envelope> {
-    let (sender, to, header, encoded) = unpack(bytes, own)?;
+    let Packed { sender, to, header, messages: encoded } = unpack(bytes, own)?;
     let mut messages = Vec::with_capacity(encoded.len());
     for encoded in encoded {
         let mut message = Message::default();
@@ -120,18 +127,25 @@ pub fn open(bytes: &[u8], own: &Sender) -> Result<Envelope> {
     Ok(Envelope { sender, to, header, messages })
 }
 
-/// The sender, recipient, header and encoded messages.
-type Unpacked<'a> = (Sender, u64, Header, Vec<&'a Bytes>);
+/// An envelope whose messages are still encoded.
+#[derive(Deserialize)]
+struct Packed<'a> {
+    sender: Sender,
+    to: u64,
+    header: Header,
+    #[serde(borrow)]
+    messages: Vec<&'a Bytes>,
+}
 
-fn unpack<'a>(bytes: &'a [u8], own: &Sender) -> Result<Unpacked<'a>> {
+fn unpack<'a>(bytes: &'a [u8], own: &Sender) -> Result<Packed<'a>> {
     let body = unseal(bytes).ok_or_else(|| malformed("failed its checksum"))?;
     let Some((&VERSION, body)) = body.split_first() else {
         return Err(malformed("has an unsupported version"));
     };
-    let unpacked: Unpacked<'_> =
+    let packed: Packed<'_> =
         postcard::from_bytes(body).map_err(|error| malformed("cannot be decoded").cause(error))?;
-    admit(own, &unpacked.0, unpacked.1)?;
-    Ok(unpacked)
+    admit(own, &packed.sender, packed.to)?;
+    Ok(packed)
 }
 
 /// Appends the big-endian CRC-32 of `bytes`.
@@ -158,13 +172,18 @@ fn admit(own: &Sender, sender: &Sender, to: u64) -> Result<()> {
     {
         return Ok(());
     }
-    let name = |Sender { cluster, group, incarnation, .. }: &Sender, id: u64| {
-        format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
-    };
-    Err(Error::new(
-        ErrorCode::Conflict,
-        format!("wrong recipient: this is {}, not {}", name(own, own.id), name(sender, to)),
-    ))
+    let detail = format!(
+        "wrong recipient: this is {}, not {}",
+        describe_member(own, own.id),
+        describe_member(sender, to)
+    );
+    Err(Error::new(ErrorCode::Conflict, detail))
+}
+
+/// Names member `id` of the group that `sender` belongs to.
+fn describe_member(sender: &Sender, id: u64) -> String {
+    let Sender { cluster, group, incarnation, .. } = sender;
+    format!("member {id} of group {group} (incarnation {incarnation}) of cluster {cluster}")
 }
 
 #[cfg(test)]

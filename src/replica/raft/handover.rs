@@ -90,8 +90,10 @@ struct Term {
     /// Until this time, a handover is known not to help.
     futile_until: u64,
     attempts: u32,
-    /// The healthy member on a less busy host, and since when it has been that.
-    relief: Option<(u64, u64)>,
+    /// The healthy member on a less busy host.
+    relief: Option<u64>,
+    /// Since when `relief` has been that member.
+    relief_since: u64,
 }
 
 /// A member's own health, and its attempts to hand over.
@@ -189,33 +191,40 @@ impl Handover {
     /// [`Handover::successor`] has returned none, with the same `others`.
     pub fn spread(&mut self, now: u64, preferred: &[u64], others: &[(u64, Health)]) -> Option<u64> {
         self.slow_leaders.retain(|_, seen| now < *seen + DISTRUST_MS);
-        let is_well = |other: &Health| {
-            other.space == Space::Ample
-                && !other.cpu.is_starved_beside(&self.health.cpu)
-                && !other.is_slower_than(&self.health, Bottleneck::Disk)
-        };
-        let is_fit = |id: &u64| {
-            !self.slow_leaders.contains_key(id)
-                && others.iter().any(|(other, health)| other == id && is_well(health))
-        };
-        let candidate = preferred.iter().copied().find(is_fit);
-        if self.term.relief.map(|(id, _)| id) != candidate {
-            self.term.relief = candidate.map(|id| (id, now));
+        let candidate = preferred.iter().copied().find(|id| self.is_fit_to_lead(*id, others));
+        if self.term.relief != candidate {
+            self.term.relief = candidate;
+            self.term.relief_since = now;
         }
-        let (successor, since) = self.term.relief?;
-        if now < since + SPREAD_DELAY_MS || self.last_spread.is_some_and(|at| now < at + SPREAD_RETRY_MS) {
+        let successor = self.term.relief?;
+        if now < self.term.relief_since + SPREAD_DELAY_MS
+            || self.last_spread.is_some_and(|at| now < at + SPREAD_RETRY_MS)
+        {
             return None;
         }
         self.last_spread = Some(now);
         Some(successor)
     }
 
+    /// Returns whether member `id` is among `others`, is as healthy as this one, and has not been a slow leader lately.
+    fn is_fit_to_lead(&self, id: u64, others: &[(u64, Health)]) -> bool {
+        let Some((_, health)) = others.iter().find(|(other, _)| *other == id) else { return false };
+        !self.slow_leaders.contains_key(&id)
+            && health.space == Space::Ample
+            && !health.cpu.is_starved_beside(&self.health.cpu)
+            && !health.is_slower_than(&self.health, Bottleneck::Disk)
+    }
+
+    /// Returns the number of `others` that have more of `resource` than this member.
+    fn count_faster(&self, others: &[(u64, Health)], resource: Bottleneck) -> usize {
+        others.iter().filter(|(_, other)| self.health.is_slower_than(other, resource)).count()
+    }
+
     /// Updates [`Health::bottleneck`] of this leader.
     fn assess(&mut self, now: u64, others: &[(u64, Health)], quorum: usize) {
-        let holds_group_back = |resource: &Bottleneck| {
-            others.iter().filter(|(_, other)| self.health.is_slower_than(other, *resource)).count() >= quorum
-        };
-        let Some(resource) = [Bottleneck::Disk, Bottleneck::Cpu].into_iter().find(holds_group_back) else {
+        // A leader holds its group back only if a quorum would be faster without it.
+        let mut resources = [Bottleneck::Disk, Bottleneck::Cpu].into_iter();
+        let Some(resource) = resources.find(|resource| self.count_faster(others, *resource) >= quorum) else {
             self.term.slow_since = None;
             self.health.bottleneck = None;
             return;

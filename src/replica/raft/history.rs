@@ -46,10 +46,24 @@ pub struct History {
     archiver_room: u64,
     /// Whether writes are about to be rejected.
     is_short: bool,
-    /// Pairs of a time and the applied index at that time.
-    samples: VecDeque<(u64, u64)>,
+    /// The applied index at earlier times, oldest first.
+    samples: VecDeque<TimedIndex>,
     /// The last index that is known to be too old.
     aged: u64,
+}
+
+/// A log index, and the time in milliseconds at which this member saw it.
+#[derive(Debug, Clone, Copy)]
+pub struct TimedIndex {
+    pub index: u64,
+    pub at: u64,
+}
+
+/// Returns the approximate number of bytes that were logged before entry `index`. Assumes that every segment is full, which is true
+/// of all but a few.
+fn log_offset(log: &dyn RaftLog, index: u64) -> u64 {
+    let Some(pointer) = log.data_pointer(index) else { return 0 };
+    u64::from(pointer.file) * u64::from(SEGMENT_SIZE) + u64::from(pointer.offset)
 }
 
 impl History {
@@ -66,13 +80,13 @@ impl History {
 
     pub fn tick(&mut self, now: u64, applied: u64) {
         let HistoryLimits { millis, .. } = self.limits;
-        if self.samples.back().is_none_or(|(time, _)| now >= time.saturating_add(millis / SAMPLES)) {
-            self.samples.push_back((now, applied));
+        if self.samples.back().is_none_or(|last| now >= last.at.saturating_add(millis / SAMPLES)) {
+            self.samples.push_back(TimedIndex { index: applied, at: now });
         }
-        while let Some(&(time, index)) = self.samples.front()
-            && now >= time.saturating_add(millis)
+        while let Some(oldest) = self.samples.front()
+            && now >= oldest.at.saturating_add(millis)
         {
-            self.aged = index;
+            self.aged = oldest.index;
             self.samples.pop_front();
         }
     }
@@ -96,7 +110,7 @@ impl History {
     /// Like [`History::expired`], but disregards the watchers.
     pub fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
         let Some(archived) = archived else { return u64::MAX };
-        if self.is_short && History::beyond(log, MAX_LOG_BYTES_WHEN_SHORT) > log.truncated().0 {
+        if self.is_short && History::beyond(log, MAX_LOG_BYTES_WHEN_SHORT) > log.truncated().index {
             return u64::MAX;
         }
         archived.max(History::beyond(log, MAX_UNARCHIVED_BYTES.min(self.archiver_room)))
@@ -107,17 +121,16 @@ impl History {
         if allowance == 0 {
             return u64::MAX;
         }
-        // Assumes that every segment is full, which is true of all but a few.
-        let offset = |index| {
-            let pointer = log.data_pointer(index);
-            pointer.map_or(0, |at| u64::from(at.file) * u64::from(SEGMENT_SIZE) + u64::from(at.offset))
-        };
-        let oldest = offset(log.last_index()).saturating_sub(allowance);
-        let mut expired = log.truncated().0;
+        let oldest = log_offset(log, log.last_index()).saturating_sub(allowance);
+        let mut expired = log.truncated().index;
         let mut retained = log.last_index();
         while expired + 1 < retained {
             let middle = expired.midpoint(retained);
-            *(if offset(middle) < oldest { &mut expired } else { &mut retained }) = middle;
+            if log_offset(log, middle) < oldest {
+                expired = middle;
+            } else {
+                retained = middle;
+            }
         }
         expired
     }

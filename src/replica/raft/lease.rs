@@ -7,14 +7,24 @@ use std::collections::VecDeque;
 /// The maximum number of rounds tracked. Older rounds would yield a lease that has already expired.
 const MAX_ROUNDS: usize = 64;
 
+/// A round of heartbeats that no quorum has answered yet.
+#[derive(Debug, Clone, Copy)]
+struct Round {
+    term: u64,
+    number: u64,
+    started: u64,
+}
+
 /// The rounds in flight and the current lease.
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// The term, number and start time of each round in flight.
-    rounds: VecDeque<(u64, u64, u64)>,
+    /// Oldest first.
+    rounds: VecDeque<Round>,
     next: u64,
-    /// The term and expiry time of the lease.
-    held: (u64, u64),
+    /// The term of the lease.
+    term: u64,
+    /// When the lease expires, or 0.
+    expiry: u64,
     /// A term in which no lease may be held.
     forfeited: Option<u64>,
 }
@@ -26,7 +36,7 @@ impl Lease {
         if self.rounds.len() >= MAX_ROUNDS {
             self.rounds.pop_front();
         }
-        self.rounds.push_back((term, self.next, now));
+        self.rounds.push_back(Round { term, number: self.next, started: now });
         self.next
     }
 
@@ -37,27 +47,29 @@ impl Lease {
 
     /// Records that a quorum has confirmed round `number`, and discards all earlier rounds.
     pub fn confirm(&mut self, term: u64, number: u64) {
-        while let Some((sent_in, round, sent)) = self.rounds.front().copied() {
-            if sent_in == term && round > number {
+        while let Some(round) = self.rounds.front().copied() {
+            if round.term == term && round.number > number {
                 break;
             }
             self.rounds.pop_front();
-            if sent_in == term && round == number {
-                let before = if self.held.0 == term { self.held.1 } else { 0 };
-                self.held = (term, before.max(sent + LEASE_MS));
+            if round.term == term && round.number == number {
+                // The followers made their promises after the round had started, however late their answers arrive.
+                let earlier = if self.term == term { self.expiry } else { 0 };
+                self.term = term;
+                self.expiry = earlier.max(round.started + LEASE_MS);
             }
         }
     }
 
     /// Returns the expiry time of the lease for `term`, or 0 if there is no such lease.
     pub fn until(&self, term: u64) -> u64 {
-        if self.held.0 == term && self.forfeited != Some(term) { self.held.1 } else { 0 }
+        if self.term == term && self.forfeited != Some(term) { self.expiry } else { 0 }
     }
 
     /// Discards the lease and all rounds, for example because the quorum has changed.
     pub fn drop_all(&mut self) {
         self.rounds.clear();
-        self.held = (0, 0);
+        self.expiry = 0;
     }
 
     /// Gives up the lease for the rest of `term`.

@@ -2,8 +2,8 @@
 //! belongs to its own history, as with the leader epochs of Kafka (KIP-101).
 
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::Position;
 use crate::store::keys::LINEAGE_ROW;
+use crate::store::log::Position;
 use crate::store::state::{State, WriteBatch};
 
 /// A member that is further behind is assumed to have the same history.

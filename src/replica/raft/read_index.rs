@@ -14,8 +14,14 @@ use crate::store::log::RaftLog;
 pub struct PendingReads {
     /// In the order of their arrival.
     reads: Vec<PendingRead>,
-    /// The number and the term of the round that was started for them, until it is confirmed.
-    round: Option<(u64, u64)>,
+    /// The round that was started for them, until it is confirmed.
+    round: Option<StartedRound>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct StartedRound {
+    number: u64,
+    term: u64,
 }
 
 #[derive(Debug)]
@@ -43,16 +49,16 @@ impl PendingReads {
             return;
         }
         // A member that has become the sole voter starts no rounds for its lease, and its own are confirmed at once.
-        let is_in_flight = self.round.is_some_and(|(_, term)| term == core.term()) && !core.is_sole_voter();
+        let is_in_flight = self.round.is_some_and(|round| round.term == core.term()) && !core.is_sole_voter();
         if !is_in_flight {
-            self.round = core.start_round(now).map(|number| (number, core.term()));
+            self.round = core.start_round(now).map(|number| StartedRound { number, term: core.term() });
         }
     }
 
     /// Records that a quorum has confirmed round `number`, and with it all earlier ones, at commit index
     /// `index`.
     pub fn confirm(&mut self, number: u64, index: u64) {
-        self.round.take_if(|(round, _)| *round <= number);
+        self.round.take_if(|round| round.number <= number);
         for read in self.reads.iter_mut().filter(|read| read.after_round < number) {
             read.index.get_or_insert(index);
         }
@@ -61,11 +67,12 @@ impl PendingReads {
     /// Removes the reads that may proceed at index `applied`. A member that is not the leader rejects all
     /// reads.
     pub fn take_ready(&mut self, is_leader: bool, applied: u64) -> Vec<(Ticket, Result<()>)> {
-        let not_leader = || Error::new(ErrorCode::NotLeader, "this member is not the leader of its group");
-        let is_ready =
-            |read: &mut PendingRead| !is_leader || read.index.is_some_and(|index| index <= applied);
-        let ready = self.reads.extract_if(.., is_ready);
-        ready.map(|read| (read.ticket, if is_leader { Ok(()) } else { Err(not_leader()) })).collect()
+        if !is_leader && !self.reads.is_empty() {
+            let error = Error::new(ErrorCode::NotLeader, "this member is not the leader of its group");
+            return self.reads.drain(..).map(|read| (read.ticket, Err(error.clone()))).collect();
+        }
+        let ready = self.reads.extract_if(.., |read| read.index.is_some_and(|index| index <= applied));
+        ready.map(|read| (read.ticket, Ok(()))).collect()
     }
 
     #[cfg(feature = "internals")]

@@ -15,14 +15,16 @@ const WRITE_AMPLIFICATION: u64 = 3;
 /// Space is short if less than this is free in addition to the reserve, because one batch could need it.
 pub const BATCH_MARGIN: u64 = WRITE_AMPLIFICATION * MAX_ENTRY_SIZE as u64;
 
-/// The bounds of [`retained_log_bytes`]. The whole log is read at startup.
-const RETAINED_LOG_RANGE: (u64, u64) = (512 << 20, 16 << 30);
+/// The lower bound of [`retained_log_bytes`], unless the disk is small.
+const MIN_RETAINED_LOG_BYTES: u64 = 512 << 20;
+/// The upper bound of [`retained_log_bytes`]. The whole log is read at startup.
+const MAX_RETAINED_LOG_BYTES: u64 = 16 << 30;
 
 /// The maximum size of the log that is retained for lagging members: a quarter of the `free` space. A small
 /// `reserve` indicates a small disk, and lowers the minimum.
 pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
-    let minimum = RETAINED_LOG_RANGE.0.min(reserve / 2);
-    free.map_or(minimum, |free| (free / 4).clamp(minimum, RETAINED_LOG_RANGE.1))
+    let minimum = MIN_RETAINED_LOG_BYTES.min(reserve / 2);
+    free.map_or(minimum, |free| (free / 4).clamp(minimum, MAX_RETAINED_LOG_BYTES))
 }
 
 /// Whether writes are being rejected while the log holds `bytes` that could be freed, and there is still
@@ -93,14 +95,16 @@ impl DiskAdmission {
         (self.awaits_history && self.is_short(grows)) || (self.awaits_gc && is_exhausted)
     }
 
+    /// Returns whether the disk has no room for a write that `grows` the data, or for any other write, even without the history.
+    fn rejects(&self, grows: bool) -> bool {
+        !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
+    }
+
     /// Returns the room on this member's own disk. It is not full while it may yet release the history.
     pub fn space(&self) -> Space {
-        let rejects = |grows| {
-            !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
-        };
-        if rejects(false) && !self.awaits_gc {
+        if self.rejects(false) && !self.awaits_gc {
             Space::Exhausted
-        } else if rejects(true) {
+        } else if self.rejects(true) {
             Space::Full
         } else if self.is_short(true) {
             Space::Low

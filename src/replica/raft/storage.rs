@@ -31,7 +31,7 @@ impl<L: RaftLog> LogStorage<L> {
     /// rejects an applied index that exceeds it. It is also raised to the entry of the current membership,
     /// because other members may need to learn that this entry is committed after the former leader has left.
     pub fn new(log: L, applied: u64) -> LogStorage<L> {
-        let membership_index = log.membership().1.min(log.last_index());
+        let membership_index = log.membership().index.min(log.last_index());
         let commit = log.hard_state().commit.max(applied).max(membership_index);
         let requested = Cell::default();
         let error = RefCell::default();
@@ -53,13 +53,13 @@ impl<L: RaftLog> LogStorage<L> {
 
     /// The last index that counts as truncated.
     fn truncated_index(&self) -> u64 {
-        self.log.truncated().0.max(self.applied.min(1))
+        self.log.truncated().index.max(self.applied.min(1))
     }
 }
 
 impl<L: RaftLog> Storage for LogStorage<L> {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.initial_hard_state(), self.log.membership().0))
+        Ok(RaftState::new(self.initial_hard_state(), self.log.membership().config))
     }
 
     fn entries(
@@ -86,7 +86,9 @@ impl<L: RaftLog> Storage for LogStorage<L> {
     fn term(&self, index: u64) -> raft::Result<u64> {
         match self.log.term(index) {
             Ok(Some(term)) => Ok(term),
-            Ok(None) if index < self.log.truncated().0 => Err(raft::Error::Store(StorageError::Compacted)),
+            Ok(None) if index < self.log.truncated().index => {
+                Err(raft::Error::Store(StorageError::Compacted))
+            }
             Ok(None) => {
                 let unwritten = self.unwritten.iter().find(|entry| entry.index == index);
                 unwritten.map(|entry| entry.term).ok_or(raft::Error::Store(StorageError::Unavailable))
@@ -106,21 +108,18 @@ impl<L: RaftLog> Storage for LogStorage<L> {
     /// Returns the offered snapshot, provided that it includes `request_index`, is contiguous with the log, and
     /// lists member `to`.
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        let fits = |snapshot: &&Snapshot| {
+        if let Some(snapshot) = &self.offered {
             let meta = snapshot.get_metadata();
-            let membership = meta.get_conf_state();
-            let lists_member = [&membership.voters, &membership.learners, &membership.voters_outgoing]
-                .iter()
-                .any(|ids| ids.contains(&to));
-            meta.index >= request_index && meta.index >= self.truncated_index() && lists_member
-        };
-        match self.offered.as_ref().filter(fits) {
-            Some(snapshot) => Ok(snapshot.clone()),
-            None => {
-                self.requested.set(true);
-                Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
+            let config = meta.get_conf_state();
+            let lists_member = config.voters.contains(&to)
+                || config.learners.contains(&to)
+                || config.voters_outgoing.contains(&to);
+            if lists_member && meta.index >= request_index && meta.index >= self.truncated_index() {
+                return Ok(snapshot.clone());
             }
         }
+        self.requested.set(true);
+        Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
     }
 }
 
@@ -128,7 +127,7 @@ impl<L: RaftLog> Storage for LogStorage<L> {
 mod tests {
     use super::*;
     use crate::store::doubles::SimDisk;
-    use crate::store::log::LogWrite;
+    use crate::store::log::{LogWrite, Membership};
     use crate::store::state::WriteBatch;
     use raft::eraftpb::ConfState;
 
@@ -140,7 +139,7 @@ mod tests {
         let entry = |index| Entry { index, term: 2, ..Entry::default() };
         let entries = (1..=12).map(entry).collect();
         let hard_state = Some(HardState { term: 2, vote: 1, commit: 7, ..HardState::default() });
-        let membership = Some((membership, 10));
+        let membership = Some(Membership { config: membership, index: 10 });
         log.write(LogWrite { entries, hard_state, membership, ..LogWrite::default() }).unwrap();
         let log = LogStorage::new(log, 5);
         assert_eq!(log.initial_hard_state().commit, 10);

@@ -18,6 +18,7 @@
 //! constant time. The salt includes a secret and the frame's position, so neither a client's value nor an old
 //! frame has a valid tag.
 
+use super::{Membership, Position};
 use crate::store::disk::DiskFile;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
@@ -37,12 +38,15 @@ const MAX_META_SIZE: usize = 64 << 20;
 /// The log's state apart from its entries. Every frame carries a full copy, and the last one wins.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct LogState {
-    /// Term, vote and commit index.
-    pub(super) hard_state: (u64, u64, u64),
-    /// The encoded `ConfState`, and the index of the entry that established it.
-    pub(super) membership: (serde_bytes::ByteBuf, u64),
-    /// The (index, term) of the entry just before the first retained one.
-    pub(super) truncated: (u64, u64),
+    term: u64,
+    vote: u64,
+    commit: u64,
+    /// The encoded [`Membership::config`].
+    config: serde_bytes::ByteBuf,
+    /// See [`Membership::index`].
+    config_index: u64,
+    /// The entry just before the first retained one.
+    pub(super) truncated: Position,
     /// The live generation of the state.
     pub(super) generation: u32,
 }
@@ -60,12 +64,22 @@ pub(super) struct EntryMeta {
     checksum: u32,
 }
 
+/// Where the previous segment ended when the next one was started.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct SegmentLink {
+    /// The number of the previous segment.
+    pub(super) number: u32,
+    /// The offset at which its frames end.
+    pub(super) end: u32,
+    /// The last index of the log at that time.
+    pub(super) last_index: u64,
+}
+
 /// The contents of a frame apart from the entries' data.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct FrameMeta {
-    /// Set in the first frame of a segment that continues another one: that segment's number, its length in
-    /// bytes, and the log's last index at that point.
-    pub(super) previous_segment: Option<(u32, u32, u64)>,
+    /// Set in the first frame of a segment that continues another one.
+    pub(super) previous_segment: Option<SegmentLink>,
     pub(super) state: LogState,
     /// The index of the frame's first entry. The frame replaces all earlier entries from this index on.
     pub(super) first_index: u64,
@@ -75,6 +89,8 @@ pub(super) struct FrameMeta {
 /// A frame whose header and metadata are valid. [`Frame::read_entries`] verifies the data.
 pub(super) struct Frame {
     pub(super) meta: FrameMeta,
+    /// The file offset of the frame.
+    pub(super) offset: u32,
     /// The file offset of the first entry's data.
     pub(super) data_offset: u32,
     /// The file offset of the next frame.
@@ -84,24 +100,29 @@ pub(super) struct Frame {
 impl LogState {
     pub(super) fn new(
         hard_state: &HardState,
-        membership: &(ConfState, u64),
-        truncated: (u64, u64),
+        membership: &Membership,
+        truncated: Position,
         generation: u32,
     ) -> LogState {
-        let bytes = membership.0.write_to_bytes().unwrap_or_default();
-        let HardState { term, vote, commit, .. } = hard_state;
-        let hard_state = (*term, *vote, *commit);
-        let membership = (bytes.into(), membership.1);
-        LogState { hard_state, membership, truncated, generation }
+        LogState {
+            term: hard_state.term,
+            vote: hard_state.vote,
+            commit: hard_state.commit,
+            config: membership.config.write_to_bytes().unwrap_or_default().into(),
+            config_index: membership.index,
+            truncated,
+            generation,
+        }
     }
 
     pub(super) fn hard_state(&self) -> HardState {
-        let (term, vote, commit) = self.hard_state;
-        HardState { term, vote, commit, ..HardState::default() }
+        HardState { term: self.term, vote: self.vote, commit: self.commit, ..HardState::default() }
     }
 
-    pub(super) fn membership(&self) -> Option<(ConfState, u64)> {
-        Some((ConfState::parse_from_bytes(&self.membership.0).ok()?, self.membership.1))
+    /// Returns `None` if the stored configuration is malformed.
+    pub(super) fn membership(&self) -> Option<Membership> {
+        let config = ConfState::parse_from_bytes(&self.config).ok()?;
+        Some(Membership { config, index: self.config_index })
     }
 }
 
@@ -129,23 +150,30 @@ impl EntryMeta {
     }
 }
 
-/// Binds a frame to its position in one log: the log's secret, the segment number and the offset.
+/// Binds a frame to its position in one log.
 #[derive(Clone, Copy)]
-pub(super) struct Salt(u64, u32, u32);
+pub(super) struct Salt {
+    secret: u64,
+    segment: u32,
+    offset: u32,
+}
 
 /// Returns the salt of the frame at `offset` of `segment`.
 pub(super) fn salt(secret: u64, segment: u32, offset: u32) -> Salt {
     #[cfg(test)]
     let segment = if super::injected_bugs::SAME_SALT.get() { 0 } else { segment };
-    Salt(secret, segment, offset)
+    Salt { secret, segment, offset }
 }
 
 /// Computes the tag of a header with the given `fields`.
-fn tag(Salt(secret, segment, offset): Salt, fields: &[u8]) -> [u8; TAG_SIZE] {
+fn tag(salt: Salt, fields: &[u8]) -> [u8; TAG_SIZE] {
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&secret.to_le_bytes()).update(&segment.to_le_bytes()).update(&offset.to_le_bytes());
+    hasher.update(&salt.secret.to_le_bytes());
+    hasher.update(&salt.segment.to_le_bytes());
+    hasher.update(&salt.offset.to_le_bytes());
+    hasher.update(fields);
     let mut tag = [0; TAG_SIZE];
-    tag.copy_from_slice(&hasher.update(fields).finalize().as_bytes()[..TAG_SIZE]);
+    tag.copy_from_slice(&hasher.finalize().as_bytes()[..TAG_SIZE]);
     tag
 }
 
@@ -176,7 +204,7 @@ pub(super) fn encode(buffer: &mut Vec<u8>, salt: Salt, meta: &FrameMeta) -> io::
     buffer.resize(HEADER_SIZE, 0);
     postcard::to_io(meta, &mut *buffer).map_err(io::Error::other)?;
     let meta_end = buffer.len();
-    let length: u32 = meta.entries.iter().map(|entry| entry.length).sum();
+    let length = data_length(&meta.entries) as u32;
     let numbers = [(meta_end - HEADER_SIZE) as u32, length, crc32c::crc32c(&buffer[HEADER_SIZE..])];
     for (number, field) in numbers.into_iter().zip(buffer[TAG_SIZE..HEADER_SIZE].chunks_exact_mut(4)) {
         field.copy_from_slice(&number.to_le_bytes());
@@ -191,24 +219,30 @@ pub(super) fn read(file: &dyn DiskFile, salt: Salt, offset: u32) -> io::Result<O
     let mut bytes = vec![0; INITIAL_READ_SIZE];
     let read = file.read_at(&mut bytes, offset.into())?;
     let Some(header) = Header::parse(&bytes[..read], salt) else { return Ok(None) };
-    let Header { meta_length, data_length: length, meta_checksum } = header;
-    if HEADER_SIZE + meta_length > bytes.len() {
-        bytes.resize(HEADER_SIZE + meta_length, 0);
-        if file.read_at(&mut bytes, offset.into())? < HEADER_SIZE + meta_length {
+
+    // The tag has vouched for the lengths, so they are safe to allocate.
+    let meta_end = HEADER_SIZE + header.meta_length;
+    if meta_end > bytes.len() {
+        bytes.resize(meta_end, 0);
+        if file.read_at(&mut bytes, offset.into())? < meta_end {
             return Ok(None);
         }
     }
-    if crc32c::crc32c(&bytes[HEADER_SIZE..HEADER_SIZE + meta_length]) != meta_checksum {
+    let encoded = &bytes[HEADER_SIZE..meta_end];
+    if crc32c::crc32c(encoded) != header.meta_checksum {
         return Ok(None);
     }
-    let data_offset = offset + (HEADER_SIZE + meta_length) as u32;
-    let Some(end) =
-        data_offset.checked_add(length).and_then(|end| end.checked_next_multiple_of(BLOCK_SIZE as u32))
-    else {
-        return Ok(None);
-    };
-    let meta: Option<FrameMeta> = postcard::from_bytes(&bytes[HEADER_SIZE..HEADER_SIZE + meta_length]).ok();
-    Ok(meta.map(|meta| Frame { meta, data_offset, end }))
+    let Ok(meta) = postcard::from_bytes(encoded) else { return Ok(None) };
+
+    let data_offset = offset + meta_end as u32;
+    let data_end = data_offset.checked_add(header.data_length);
+    let end = data_end.and_then(|end| end.checked_next_multiple_of(BLOCK_SIZE as u32));
+    Ok(end.map(|end| Frame { meta, offset, data_offset, end }))
+}
+
+/// Returns the length of the data of `entries`, in bytes.
+fn data_length(entries: &[EntryMeta]) -> usize {
+    entries.iter().map(|entry| entry.length as usize).sum()
 }
 
 impl Frame {
@@ -218,23 +252,26 @@ impl Frame {
         file: &dyn DiskFile,
         indexes: Range<u64>,
     ) -> io::Result<Option<Vec<Entry>>> {
-        let position = |index: u64| index.wrapping_sub(self.meta.first_index) as usize;
-        let Some(wanted) = self.meta.entries.get(position(indexes.start)..position(indexes.end)) else {
-            return Ok(None);
-        };
-        let length_of =
-            |entries: &[EntryMeta]| entries.iter().map(|entry| entry.length as usize).sum::<usize>();
-        let offset =
-            u64::from(self.data_offset) + length_of(&self.meta.entries[..position(indexes.start)]) as u64;
-        let mut data = vec![0; length_of(wanted)];
+        // An index before the frame wraps around, and so is out of range too.
+        let start = indexes.start.wrapping_sub(self.meta.first_index) as usize;
+        let end = indexes.end.wrapping_sub(self.meta.first_index) as usize;
+        let Some(wanted) = self.meta.entries.get(start..end) else { return Ok(None) };
+
+        let offset = u64::from(self.data_offset) + data_length(&self.meta.entries[..start]) as u64;
+        let mut data = vec![0; data_length(wanted)];
         if file.read_at(&mut data, offset)? < data.len() {
             return Ok(None);
         }
+
+        let mut entries = Vec::with_capacity(wanted.len());
         let mut rest = &data[..];
-        let rebuild = |(index, meta): (u64, &EntryMeta)| {
-            meta.to_entry(index, rest.split_off(..meta.length as usize)?.to_vec())
-        };
-        Ok(indexes.zip(wanted).map(rebuild).collect())
+        for (index, meta) in indexes.zip(wanted) {
+            let (own, later) = rest.split_at(meta.length as usize);
+            let Some(entry) = meta.to_entry(index, own.to_vec()) else { return Ok(None) };
+            entries.push(entry);
+            rest = later;
+        }
+        Ok(Some(entries))
     }
 
     /// Returns the indexes of all entries.
@@ -249,12 +286,13 @@ mod tests {
     use proptest::prelude::*;
 
     fn sample_meta() -> FrameMeta {
-        let membership = (ConfState { voters: vec![1, 2], ..ConfState::default() }, 5);
+        let membership =
+            Membership { config: ConfState { voters: vec![1, 2], ..ConfState::default() }, index: 5 };
         let hard_state = HardState { term: 3, vote: 1, commit: 6, ..HardState::default() };
         let entry = Entry { term: 3, data: b"happy".to_vec().into(), ..Entry::default() };
         FrameMeta {
-            previous_segment: Some((7, 1024, 6)),
-            state: LogState::new(&hard_state, &membership, (4, 2), 9),
+            previous_segment: Some(SegmentLink { number: 7, end: 1024, last_index: 6 }),
+            state: LogState::new(&hard_state, &membership, Position { index: 4, term: 2 }, 9),
             first_index: 7,
             entries: vec![EntryMeta::from_entry(&entry)],
         }

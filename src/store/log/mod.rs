@@ -19,6 +19,31 @@ use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 use std::sync::Arc;
 
+/// The position of an entry in the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, serde::Serialize, serde::Deserialize)]
+pub struct Position {
+    /// The log index.
+    pub index: u64,
+    /// The term in which the entry was proposed.
+    pub term: u64,
+}
+
+impl Position {
+    /// Returns whether a log that ends here is less up to date than one that ends at `other`.
+    pub fn is_behind(self, other: Position) -> bool {
+        (self.term, self.index) < (other.term, other.index)
+    }
+}
+
+/// The members of a group, as its log stores them.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Membership {
+    /// The Raft ids of the voters and the learners.
+    pub config: ConfState,
+    /// The index of the entry that established `config`, or 0 for the configuration that the log was created with.
+    pub index: u64,
+}
+
 /// Everything that one Raft `Ready` needs to persist. It is written atomically and synced.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LogWrite {
@@ -26,8 +51,8 @@ pub struct LogWrite {
     pub entries: Vec<Entry>,
     /// Term, vote and commit index.
     pub hard_state: Option<HardState>,
-    /// The membership, and the index of the entry that established it.
-    pub membership: Option<(ConfState, u64)>,
+    /// The membership, if it has changed.
+    pub membership: Option<Membership>,
     /// The generation of the state that becomes live with this write.
     pub generation: Option<u32>,
 }
@@ -56,31 +81,37 @@ impl LogRead {
             LogRead::Ready(entries) => entries,
             LogRead::Deferred(read) => read()?,
         };
-        let payload = |entry: Entry| match entry.get_entry_type() {
-            EntryType::EntryNormal => (entry.index, entry.data),
-            _ => (entry.index, Bytes::new()),
-        };
-        Ok(entries.into_iter().map(payload).collect())
+        let mut payloads = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let payload = match entry.get_entry_type() {
+                EntryType::EntryNormal => entry.data,
+                EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => Bytes::new(),
+            };
+            payloads.push((entry.index, payload));
+        }
+        Ok(payloads)
     }
 }
 
-/// Checks that `log` is consistent with a state whose last applied entry is (`index`, `term`).
+/// Checks that `log` is consistent with a state whose last applied entry is at `applied`.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::Corrupt`] if the log ends before that entry or before its own commit index, or does not
 /// contain the entry with that term.
-pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<()> {
-    let corrupt = |detail: String| Err(Error::new(ErrorCode::Corrupt, detail).hint(super::CORRUPTION_HINT));
+pub fn check_matches_state(log: &dyn RaftLog, applied: Position) -> Result<()> {
+    let Position { index, term } = applied;
     let last = log.last_index();
     let needed = index.max(log.hard_state().commit);
     if last < needed {
-        return corrupt(format!(
+        let detail = format!(
             "the log ends before the applied or committed index: last entry {last}, expected {needed}"
-        ));
+        );
+        return Err(Error::new(ErrorCode::Corrupt, detail).hint(super::CORRUPTION_HINT));
     }
     if log.term(index)? != Some(term) {
-        return corrupt(format!("the last applied entry (index {index}, term {term}) is not in the log"));
+        let detail = format!("the last applied entry (index {index}, term {term}) is not in the log");
+        return Err(Error::new(ErrorCode::Corrupt, detail).hint(super::CORRUPTION_HINT));
     }
     Ok(())
 }
@@ -90,10 +121,10 @@ pub fn check_matches_state(log: &dyn RaftLog, index: u64, term: u64) -> Result<(
 /// Indices start at 1. Methods return the same errors as those of [`super::state::State`], and after a failed
 /// write all later writes fail too.
 pub trait RaftLog: Send {
-    /// Returns the (index, term) of the entry just before the first retained one, or (0, 0) for a new log.
-    fn truncated(&self) -> (u64, u64);
+    /// Returns the position of the entry just before the first retained one. In a new log, its index and term are 0.
+    fn truncated(&self) -> Position;
 
-    /// Returns the index of the last entry, or `truncated().0` if the log is empty.
+    /// Returns the index of the last entry, or `truncated().index` if the log is empty.
     fn last_index(&self) -> u64;
 
     /// Returns the entries with `low <= index < high`, limited to about `max_bytes`. At least one is returned
@@ -108,14 +139,14 @@ pub trait RaftLog: Send {
         }
     }
 
-    /// Returns the term of the entry at `index`, or `None` if `index` is outside `truncated().0..=last_index()`.
+    /// Returns the term of the entry at `index`, or `None` if `index` is outside `truncated().index..=last_index()`.
     fn term(&self, index: u64) -> Result<Option<u64>>;
 
     /// Returns the most recently written term, vote and commit index.
     fn hard_state(&self) -> HardState;
 
-    /// Returns the most recently written membership and the index of the entry that established it.
-    fn membership(&self) -> (ConfState, u64);
+    /// Returns the most recently written membership.
+    fn membership(&self) -> Membership;
 
     /// Persists `write` and syncs it. A write that changes only the commit index is deferred until the next
     /// write.
@@ -135,10 +166,10 @@ pub trait RaftLog: Send {
     /// on disk as part of the value log.
     fn compact_to(&mut self, index: u64) -> Result<()>;
 
-    /// Installs a snapshot in one synced step: discards all entries, continues after (`index`, `term`), and
+    /// Installs a snapshot in one synced step: discards all entries, continues after `snapshot`, and
     /// records the membership and the live generation. The current term and vote are kept, and the commit
-    /// index is raised to at least `index`.
-    fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()>;
+    /// index is raised to at least that of `snapshot`.
+    fn reset(&mut self, snapshot: Position, membership: Membership, generation: u32) -> Result<()>;
 
     /// Returns the location of the data of the entry at `index`, or `None` if the log does not contain it.
     fn data_pointer(&self, index: u64) -> Option<ValuePointer>;

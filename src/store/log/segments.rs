@@ -19,8 +19,8 @@
 
 mod detached;
 
-use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, salt};
-use super::{LogRead, LogSync, LogWrite, RaftLog};
+use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, SegmentLink, salt};
+use super::{LogRead, LogSync, LogWrite, Membership, Position, RaftLog};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::disk::{Disk, DiskFile, disk_error};
 use crate::store::fs_util::corruption_error;
@@ -86,8 +86,42 @@ struct Segment {
     length: u32,
 }
 
-/// A segment and its frames, each with its offset.
-type LoadedSegment = (Segment, Vec<(u32, Frame)>);
+impl Segment {
+    /// Writes the frames from offset `begin` on again, followed by a block of zeros if the file has room, and syncs them.
+    fn rewrite_from(&self, begin: u32) -> io::Result<()> {
+        let frames_length = (self.end - begin) as usize;
+        let zeros_length = self.length.saturating_sub(self.end).min(BLOCK_SIZE as u32) as usize;
+        let mut bytes = vec![0; frames_length + zeros_length];
+        self.file.read_at(&mut bytes[..frames_length], begin.into())?;
+        self.file.write_at(&bytes, begin.into())?;
+        self.file.sync()
+    }
+}
+
+/// A segment that recovery has read.
+struct LoadedSegment {
+    segment: Segment,
+    /// The valid frames, in order. There is at least one.
+    frames: Vec<Frame>,
+}
+
+impl LoadedSegment {
+    fn last_frame(&self) -> &Frame {
+        &self.frames[self.frames.len() - 1]
+    }
+
+    /// Returns the link to the previous segment, if that may hold an entry after index `truncated`.
+    fn needed_link(&self, truncated: u64) -> Option<SegmentLink> {
+        let link = self.frames[0].meta.previous_segment?;
+        // If this segment holds the first retained entry, that entry replaced whatever the previous segment had there. The
+        // previous segment may then have been deleted.
+        let holds_first_entry = self
+            .frames
+            .iter()
+            .any(|frame| !frame.meta.entries.is_empty() && frame.meta.first_index <= truncated + 1);
+        if link.last_index <= truncated || holds_first_entry { None } else { Some(link) }
+    }
+}
 
 /// The file-based Raft log of one replica.
 pub struct SegmentLog {
@@ -97,8 +131,8 @@ pub struct SegmentLog {
     /// Oldest first. Writes go to the last one.
     segments: VecDeque<Segment>,
     hard_state: HardState,
-    membership: (ConfState, u64),
-    truncated: (u64, u64),
+    membership: Membership,
+    truncated: Position,
     generation: u32,
     /// The locations of the entries after `truncated`.
     locations: VecDeque<EntryLocation>,
@@ -212,7 +246,7 @@ impl SegmentLog {
         membership: ConfState,
     ) -> Result<SegmentLog> {
         let mut log = SegmentLog::empty(disk, secret, segment_size);
-        log.membership = (membership, 0);
+        log.membership = Membership { config: membership, index: 0 };
         log.begin_segment(1, None)?;
         Ok(log)
     }
@@ -224,8 +258,8 @@ impl SegmentLog {
             segment_size,
             segments: VecDeque::new(),
             hard_state: HardState::default(),
-            membership: (ConfState::default(), 0),
-            truncated: (0, 0),
+            membership: Membership::default(),
+            truncated: Position::default(),
             generation: 1,
             locations: VecDeque::new(),
             recent: EntryCache::default(),
@@ -269,81 +303,90 @@ impl SegmentLog {
     /// Loads the segments that the log needs, following their links from the newest one backwards. The files
     /// are modified only if `repair` is set.
     fn recover(&mut self, repair: bool) -> Result<()> {
+        // The last frame has the state, which says how far back the log reaches.
         let mut numbers = list_segments(&*self.disk)?;
-        let mut loaded: Vec<LoadedSegment> = Vec::new();
-        while loaded.is_empty() {
-            let missing =
-                || corruption_error(&self.disk.path(&segment_file_name(1)), "the log has no valid segment");
-            let number = numbers.pop().ok_or_else(missing)?;
-            loaded.extend(self.read_segment(number, true)?);
-            // The segment's first frame was never synced, so nothing in it was acknowledged.
-            if loaded.is_empty() && repair && !numbers.is_empty() {
-                let removed = self.disk.remove(&segment_file_name(number));
-                removed
-                    .map_err(|cause| disk_error(&*self.disk, "remove", &segment_file_name(number), cause))?;
-            }
-        }
-        let last = loaded[0].1.last();
-        let (begin, state) =
-            last.map(|(offset, frame)| (*offset, frame.meta.state.clone())).unwrap_or_default();
-        // Stop at the segment that holds the first retained entry. That entry may have replaced earlier ones
-        // whose segment has since been deleted.
-        let previous = |loaded: &[LoadedSegment]| {
-            let frames = &loaded.last()?.1;
-            let entries = frames.iter().filter(|(_, frame)| !frame.meta.entries.is_empty());
-            let first = entries.map(|(_, frame)| frame.meta.first_index).min().unwrap_or(u64::MAX);
-            let previous = frames.first()?.1.meta.previous_segment;
-            previous.filter(|(_, _, last)| *last > state.truncated.0 && first > state.truncated.0 + 1)
+        let newest = self.load_newest_segment(&mut numbers, repair)?;
+        let last_frame_offset = newest.last_frame().offset;
+        let state = &newest.last_frame().meta.state;
+        let Some(membership) = state.membership() else {
+            return Err(self.corruption(newest.segment.number, "the stored membership is malformed"));
         };
-        while let Some((number, end, _)) = previous(&loaded) {
-            let before = if numbers.contains(&number) { self.read_segment(number, false)? } else { None };
-            let before = before.and_then(|(mut segment, mut frames)| {
-                frames.retain(|(offset, _)| *offset < end);
-                segment.end = frames.last()?.1.end;
-                (segment.end == end).then_some((segment, frames))
-            });
-            let path = self.disk.path(&segment_file_name(number));
-            loaded.push(
-                before.ok_or_else(|| {
-                    corruption_error(&path, format!("expected {end} bytes of valid frames"))
-                })?,
-            );
-        }
-        let mut first = 0;
-        for (segment, frames) in loaded.into_iter().rev() {
-            for (offset, frame) in &frames {
-                self.index_frame(&mut first, frame, segment.number, *offset)?;
-            }
-            self.segments.push_back(segment);
-        }
-        let malformed = || {
-            corruption_error(
-                &self.disk.path(&segment_file_name(self.last().number)),
-                "the stored membership is malformed",
-            )
-        };
-        self.membership = state.membership().ok_or_else(malformed)?;
+        self.membership = membership;
         self.hard_state = state.hard_state();
         self.truncated = state.truncated;
         self.generation = state.generation;
-        let first_retained = self.truncated.0 + 1;
+
+        // Follow the links back to the segment with the first retained entry.
+        let mut link = newest.needed_link(self.truncated.index);
+        let mut loaded = vec![newest];
+        while let Some(needed) = link {
+            let previous = self.load_linked_segment(needed, &numbers)?;
+            link = previous.needed_link(self.truncated.index);
+            loaded.push(previous);
+        }
+
+        // Replay the frames from the oldest on, because a later frame can replace the entries of an earlier one.
+        let mut first = 0;
+        for LoadedSegment { segment, frames } in loaded.into_iter().rev() {
+            for frame in &frames {
+                self.index_frame(&mut first, frame, segment.number)?;
+            }
+            self.segments.push_back(segment);
+        }
+
+        // The oldest segment may begin with entries that have been compacted since.
+        let first_retained = self.truncated.index + 1;
         let compacted = first_retained.saturating_sub(first).min(self.locations.len() as u64);
         self.locations.drain(..compacted as usize);
         if !self.locations.is_empty() && first + compacted != first_retained {
-            let reason = format!("entry {first_retained} is missing");
-            return Err(corruption_error(
-                &self.disk.path(&segment_file_name(self.segments[0].number)),
-                reason,
-            ));
+            return Err(
+                self.corruption(self.segments[0].number, format!("entry {first_retained} is missing"))
+            );
         }
-        if repair { self.rewrite_last_frame(begin) } else { Ok(()) }
+        if repair { self.rewrite_last_frame(last_frame_offset) } else { Ok(()) }
     }
 
-    /// Indexes the entries of the frame at `offset`, replacing any that they overlap. `first` tracks the
+    /// Loads the newest segment that has a valid frame, and removes it and all later ones from `numbers`.
+    fn load_newest_segment(&self, numbers: &mut Vec<u32>, repair: bool) -> Result<LoadedSegment> {
+        while let Some(number) = numbers.pop() {
+            if let Some(loaded) = self.read_segment(number, true)? {
+                return Ok(loaded);
+            }
+            // The segment's first frame was never synced, so nothing in it was acknowledged.
+            if repair && !numbers.is_empty() {
+                let name = segment_file_name(number);
+                self.disk.remove(&name).map_err(|cause| disk_error(&*self.disk, "remove", &name, cause))?;
+            }
+        }
+        Err(self.corruption(1, "the log has no valid segment"))
+    }
+
+    /// Loads the segment that `link` names, up to where it ended. `numbers` are the segments that exist.
+    fn load_linked_segment(&self, link: SegmentLink, numbers: &[u32]) -> Result<LoadedSegment> {
+        if numbers.contains(&link.number)
+            && let Some(mut loaded) = self.read_segment(link.number, false)?
+        {
+            // A frame beyond the link was never acknowledged. A missing one was, so the log is corrupt.
+            loaded.frames.retain(|frame| frame.offset < link.end);
+            if loaded.frames.last().is_some_and(|frame| frame.end == link.end) {
+                loaded.segment.end = link.end;
+                return Ok(loaded);
+            }
+        }
+        Err(self.corruption(link.number, format!("expected {} bytes of valid frames", link.end)))
+    }
+
+    /// Returns the error for a corrupt segment.
+    fn corruption(&self, segment: u32, reason: impl std::fmt::Display) -> Error {
+        corruption_error(&self.disk.path(&segment_file_name(segment)), reason)
+    }
+
+    /// Indexes the entries of `frame`, replacing any that they overlap. `first` tracks the
     /// index of the first entry in `self.locations`.
-    fn index_frame(&mut self, first: &mut u64, frame: &Frame, segment: u32, offset: u32) -> Result<()> {
+    fn index_frame(&mut self, first: &mut u64, frame: &Frame, segment: u32) -> Result<()> {
         let FrameMeta { previous_segment: previous, first_index: index, entries, .. } = &frame.meta;
-        if offset == 0 && previous.is_none() {
+        // A segment without a link begins after a snapshot, which replaced all entries.
+        if frame.offset == 0 && previous.is_none() {
             self.locations.clear();
         }
         if entries.is_empty() {
@@ -351,16 +394,13 @@ impl SegmentLog {
         }
         let kept = if self.locations.is_empty() { 0 } else { index.saturating_sub(*first) as usize };
         if kept > self.locations.len() {
-            return Err(corruption_error(
-                &self.disk.path(&segment_file_name(segment)),
-                format!("entries before index {index} are missing"),
-            ));
+            return Err(self.corruption(segment, format!("entries before index {index} are missing")));
         }
         if kept == 0 {
             *first = *index;
         }
         self.locations.truncate(kept);
-        self.locations.extend(entry_locations(segment, offset, frame.data_offset, entries));
+        self.locations.extend(entry_locations(segment, frame.offset, frame.data_offset, entries));
         Ok(())
     }
 
@@ -368,10 +408,7 @@ impl SegmentLog {
     fn read_segment(&self, number: u32, is_last: bool) -> Result<Option<LoadedSegment>> {
         let disk = &*self.disk;
         let name = segment_file_name(number);
-        let read_error = |cause: io::Error| match cause.raw_os_error() {
-            Some(libc::EIO) => corruption_error(&disk.path(&name), &cause),
-            _ => disk_error(disk, "read", &name, cause),
-        };
+        let read_error = |cause| self.read_error(number, cause);
         let file = disk.open(&name).map_err(|cause| disk_error(disk, "open", &name, cause))?;
         let length = file.size().map_err(read_error)?.min(u32::MAX.into()) as u32;
         let mut end = 0;
@@ -379,23 +416,34 @@ impl SegmentLog {
         while let Some(frame) =
             frame::read(&*file, salt(self.secret, number, end), end).map_err(read_error)?
         {
-            let begin = std::mem::replace(&mut end, frame.end);
-            frames.push((begin, frame));
+            end = frame.end;
+            frames.push(frame);
         }
         // Only the last frame can have torn data. Earlier frames were synced, so their data is verified when
         // it is read, at which point it may be repairable from another replica.
         if is_last
-            && let Some((begin, frame)) = frames.last()
+            && let Some(frame) = frames.last()
             && frame.read_entries(&*file, frame.indexes()).map_err(read_error)?.is_none()
         {
-            end = *begin;
+            end = frame.offset;
             frames.pop();
         }
         if let Some(at) = self.find_later_frame(&*file, number, end, length).map_err(read_error)? {
             let reason = format!("invalid frame at offset {end}, followed by a valid one at offset {at}");
-            return Err(corruption_error(&disk.path(&name), reason));
+            return Err(self.corruption(number, reason));
         }
-        Ok((!frames.is_empty()).then_some((Segment { number, file, end, length }, frames)))
+        if frames.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(LoadedSegment { segment: Segment { number, file, end, length }, frames }))
+    }
+
+    /// Converts the failure to read a segment. A sector that cannot be read counts as corruption.
+    fn read_error(&self, segment: u32, cause: io::Error) -> Error {
+        match cause.raw_os_error() {
+            Some(libc::EIO) => self.corruption(segment, &cause),
+            _ => disk_error(&*self.disk, "read", &segment_file_name(segment), cause),
+        }
     }
 
     /// Searches for a valid frame after the invalid one at `end`, and returns its offset.
@@ -426,17 +474,10 @@ impl SegmentLog {
 
     /// Rewrites and syncs the last frame, which starts at `begin`. Also zeroes the block after it, so that a torn
     /// frame there is not accepted after a newer segment has been started.
-    fn rewrite_last_frame(&mut self, begin: u32) -> Result<()> {
+    fn rewrite_last_frame(&self, begin: u32) -> Result<()> {
         let segment = self.last();
-        let write = || {
-            let torn = segment.length.saturating_sub(segment.end).min(BLOCK_SIZE as u32);
-            let mut bytes = vec![0; (segment.end - begin + torn) as usize];
-            segment.file.read_at(&mut bytes[..(segment.end - begin) as usize], begin.into())?;
-            segment.file.write_at(&bytes, begin.into())?;
-            segment.file.sync()?;
-            self.disk.sync()
-        };
-        write().map_err(|cause| disk_error(&*self.disk, "write", &segment_file_name(segment.number), cause))
+        let rewritten = segment.rewrite_from(begin).and_then(|()| self.disk.sync());
+        rewritten.map_err(|cause| disk_error(&*self.disk, "write", &segment_file_name(segment.number), cause))
     }
 
     fn last(&self) -> &Segment {
@@ -477,11 +518,17 @@ impl SegmentLog {
     /// the new segment's first frame records that state, and a crash must not expose half of a write.
     fn rotate_if_full(&mut self, entries: &[Entry]) -> Result<()> {
         let bytes: usize = entries.iter().map(|entry| entry.data.len()).sum();
-        let Segment { number, end, .. } = *self.last();
-        if end as usize + bytes <= self.segment_size as usize {
+        if self.last().end as usize + bytes <= self.segment_size as usize {
             return self.check_latch();
         }
-        self.begin_segment(number + 1, Some((number, end, self.last_index())))
+        self.rotate()
+    }
+
+    /// Starts a segment that continues the current one.
+    fn rotate(&mut self) -> Result<()> {
+        let Segment { number, end, .. } = *self.last();
+        let link = SegmentLink { number, end, last_index: self.last_index() };
+        self.begin_segment(number + 1, Some(link))
     }
 
     /// Appends and syncs one frame.
@@ -554,13 +601,13 @@ impl SegmentLog {
     }
 
     /// Starts segment `number` with a frame that records the log's current state.
-    fn begin_segment(&mut self, number: u32, previous: Option<(u32, u32, u64)>) -> Result<()> {
+    fn begin_segment(&mut self, number: u32, previous: Option<SegmentLink>) -> Result<()> {
         self.finish_sync()?;
         let result = self.try_begin_segment(number, previous);
         self.latch_on_error(result)
     }
 
-    fn try_begin_segment(&mut self, number: u32, previous: Option<(u32, u32, u64)>) -> io::Result<()> {
+    fn try_begin_segment(&mut self, number: u32, previous: Option<SegmentLink>) -> io::Result<()> {
         let name = segment_file_name(number);
         let file = match spare_names().find(|spare| self.disk.rename(spare, &name).is_ok()) {
             Some(_) => {
@@ -589,7 +636,7 @@ impl SegmentLog {
     /// Rejects non-contiguous or oversized entries before anything is written.
     fn validate(&self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
-        let begin = self.truncated.0 + 1;
+        let begin = self.truncated.index + 1;
         let last = self.last_index();
         let is_contiguous = (begin..=last + 1).contains(&first.index)
             && entries.iter().zip(first.index..).all(|(entry, index)| entry.index == index);
@@ -625,7 +672,8 @@ impl SegmentLog {
         }
         let Some(first) = entries.first() else { return };
         assert!(first.index > old.commit, "entry {} is overwritten after its commit", first.index);
-        let previous_term = self.location(first.index - 1).map_or(self.truncated.1, |location| location.term);
+        let previous_term =
+            self.location(first.index - 1).map_or(self.truncated.term, |location| location.term);
         assert!(
             previous_term <= first.term && entries.is_sorted_by_key(|entry| entry.term),
             "terms decrease after entry {}",
@@ -634,7 +682,7 @@ impl SegmentLog {
     }
 
     fn location(&self, index: u64) -> Option<&EntryLocation> {
-        self.locations.get(index.checked_sub(self.truncated.0 + 1)? as usize)
+        self.locations.get(index.checked_sub(self.truncated.index + 1)? as usize)
     }
 
     /// Returns the parts of frames that hold the entries from `low` on: at least one entry, and then as many as fit into
@@ -665,34 +713,38 @@ impl SegmentLog {
     fn read(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>> {
         let mut entries = Vec::new();
         for part in self.plan_read(low, high, max_bytes) {
-            let path = || self.disk.path(&segment_file_name(part.segment));
-            let corrupt = || {
-                corruption_error(&path(), format!("checksum mismatch in the frame at offset {}", part.offset))
+            let mut found = None;
+            if let Some(segment) = self.segments.iter().find(|segment| segment.number == part.segment) {
+                found = part.read(&*segment.file, self.secret).map_err(|cause| {
+                    let path = self.disk.path(&segment_file_name(part.segment));
+                    Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path.display()))
+                        .cause(cause)
+                })?;
+            }
+            let Some(found) = found else {
+                return Err(self.corruption(
+                    part.segment,
+                    format!("checksum mismatch in the frame at offset {}", part.offset),
+                ));
             };
-            let segment =
-                self.segments.iter().find(|segment| segment.number == part.segment).ok_or_else(corrupt)?;
-            let found = part.read(&*segment.file, self.secret).map_err(|cause| {
-                Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path().display()))
-                    .cause(cause)
-            })?;
-            entries.extend(found.ok_or_else(corrupt)?);
+            entries.extend(found);
         }
         Ok(entries)
     }
 }
 
 impl RaftLog for SegmentLog {
-    fn truncated(&self) -> (u64, u64) {
+    fn truncated(&self) -> Position {
         self.truncated
     }
 
     fn last_index(&self) -> u64 {
-        self.truncated.0 + self.locations.len() as u64
+        self.truncated.index + self.locations.len() as u64
     }
 
     fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Result<Vec<Entry>> {
         let high = high.min(self.last_index() + 1);
-        if low <= self.truncated.0 || low >= high {
+        if low <= self.truncated.index || low >= high {
             return Ok(Vec::new());
         }
         match self.recent.entries(low, high, max_bytes) {
@@ -706,8 +758,8 @@ impl RaftLog for SegmentLog {
     }
 
     fn term(&self, index: u64) -> Result<Option<u64>> {
-        Ok(if index == self.truncated.0 {
-            Some(self.truncated.1)
+        Ok(if index == self.truncated.index {
+            Some(self.truncated.term)
         } else {
             self.location(index).map(|location| location.term)
         })
@@ -717,15 +769,15 @@ impl RaftLog for SegmentLog {
         self.hard_state.clone()
     }
 
-    fn membership(&self) -> (ConfState, u64) {
+    fn membership(&self) -> Membership {
         self.membership.clone()
     }
 
     fn write(&mut self, write: LogWrite) -> Result<()> {
-        let votes = |state: &HardState| (state.term, state.vote);
         if let LogWrite { entries, hard_state: Some(new), membership: None, generation: None } = &write
             && entries.is_empty()
-            && votes(new) == votes(&self.hard_state)
+            && new.term == self.hard_state.term
+            && new.vote == self.hard_state.vote
         {
             // Only the commit index changed. The next frame persists it, and Raft relearns it if it is lost.
             self.hard_state = new.clone();
@@ -740,11 +792,17 @@ impl RaftLog for SegmentLog {
         self.validate(&entries)?;
         self.assert_keeps_promises(&entries, hard_state.as_ref());
         self.rotate_if_full(&entries)?;
+
+        // The frame carries the whole state, so update that first. If the write fails, the log accepts no more.
         self.generation = generation.unwrap_or(self.generation);
-        self.hard_state = hard_state.unwrap_or_else(|| self.hard_state.clone());
-        self.membership = membership.unwrap_or_else(|| self.membership.clone());
+        if let Some(hard_state) = hard_state {
+            self.hard_state = hard_state;
+        }
+        if let Some(membership) = membership {
+            self.membership = membership;
+        }
         if let Some(first) = entries.first() {
-            self.locations.truncate((first.index - self.truncated.0 - 1) as usize);
+            self.locations.truncate((first.index - self.truncated.index - 1) as usize);
         }
         let sync = self.append_unsynced(&entries)?;
         assert!(
@@ -767,26 +825,28 @@ impl RaftLog for SegmentLog {
         self.check_latch()?;
         let index = index.min(self.last_index());
         let Some(term) = self.term(index)? else { return Ok(()) };
-        if index <= self.truncated.0 {
+        if index <= self.truncated.index {
             return Ok(());
         }
         self.rotate_if_full(&[])?;
-        let before = std::mem::replace(&mut self.truncated, (index, term)).0;
-        self.locations.drain(..(index - before) as usize);
+        self.locations.drain(..(index - self.truncated.index) as usize);
+        self.truncated = Position { index, term };
         self.append(&[])?;
-        let Segment { number, end, .. } = *self.last();
-        if self.locations.is_empty() && end > self.segment_size / EARLY_ROTATION_DIVISOR {
-            self.begin_segment(number + 1, Some((number, end, index)))?;
+
+        // Value-log GC cannot collect the segment that is being written, so an idle log must leave it.
+        if self.locations.is_empty() && self.last().end > self.segment_size / EARLY_ROTATION_DIVISOR {
+            self.rotate()?;
         }
         self.release_segments();
         Ok(())
     }
 
-    fn reset(&mut self, index: u64, term: u64, membership: (ConfState, u64), generation: u32) -> Result<()> {
+    fn reset(&mut self, snapshot: Position, membership: Membership, generation: u32) -> Result<()> {
         self.check_latch()?;
+        let index = snapshot.index;
         assert!(index >= self.hard_state.commit, "the snapshot at entry {index} lacks committed entries");
         self.generation = generation;
-        self.truncated = (index, term);
+        self.truncated = snapshot;
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.membership = membership;
         self.locations.clear();

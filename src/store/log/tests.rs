@@ -1,6 +1,6 @@
 //! Tests of the Raft log on real and simulated disks, including crashes, truncated files and bit flips.
 
-use super::{LogWrite, MAX_ENTRY_SIZE, RaftLog, SegmentLog};
+use super::{LogWrite, MAX_ENTRY_SIZE, Membership, Position, RaftLog, SegmentLog};
 use crate::error::{ErrorCode, Result};
 use crate::store::disk::SystemDisk;
 use crate::store::doubles::{SeededRng, SimDisk};
@@ -43,11 +43,11 @@ fn on_both_disks(sessions: &[Step<'_>]) {
 #[test]
 fn new_log_is_empty() {
     on_both_disks(&[&|log: &mut dyn RaftLog| {
-        assert_eq!((log.truncated(), log.last_index()), ((0, 0), 0));
+        assert_eq!((log.truncated(), log.last_index()), (Position { index: 0, term: 0 }, 0));
         assert_eq!(log.term(0).unwrap(), Some(0));
         assert_eq!(log.term(1).unwrap(), None);
         assert_eq!(log.hard_state(), HardState::default());
-        assert_eq!(log.membership(), (ConfState::default(), 0));
+        assert_eq!(log.membership(), Membership::default());
         assert_eq!(log.entries(1, 2, 100).unwrap(), []);
     }]);
 }
@@ -55,7 +55,8 @@ fn new_log_is_empty() {
 #[test]
 fn writes_persist_across_reopen() {
     let hard_state = HardState { term: 2, vote: 1, commit: 3, ..HardState::default() };
-    let membership = (ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, 2);
+    let membership =
+        Membership { config: ConfState { voters: vec![1, 2, 3], ..ConfState::default() }, index: 2 };
     on_both_disks(&[
         &|log: &mut dyn RaftLog| {
             let write = LogWrite {
@@ -121,17 +122,23 @@ fn compaction_keeps_the_term_of_the_last_discarded_entry() {
             append(log, [entries(1..6, 1), entries(6..11, 2)].concat());
             log.compact_to(7).unwrap();
             log.compact_to(3).unwrap();
-            assert_eq!((log.truncated(), log.last_index()), ((7, 2), 10));
+            assert_eq!((log.truncated(), log.last_index()), (Position { index: 7, term: 2 }, 10));
             assert_eq!((log.term(6).unwrap(), log.term(7).unwrap()), (None, Some(2)));
             assert_eq!(log.entries(7, 9, 1000).unwrap(), []);
         },
         &|log: &mut dyn RaftLog| {
-            assert_eq!((log.truncated(), all_entries(log)), ((7, 2), entries(8..11, 2)));
+            assert_eq!(
+                (log.truncated(), all_entries(log)),
+                (Position { index: 7, term: 2 }, entries(8..11, 2))
+            );
             log.compact_to(99).unwrap();
-            assert_eq!((log.truncated(), log.last_index()), ((10, 2), 10));
+            assert_eq!((log.truncated(), log.last_index()), (Position { index: 10, term: 2 }, 10));
         },
         &|log: &mut dyn RaftLog| {
-            assert_eq!((log.truncated(), log.last_index(), log.term(10).unwrap()), ((10, 2), 10, Some(2)));
+            assert_eq!(
+                (log.truncated(), log.last_index(), log.term(10).unwrap()),
+                (Position { index: 10, term: 2 }, 10, Some(2))
+            );
             append(log, entries(11..13, 4));
         },
         &|log: &mut dyn RaftLog| assert_eq!(all_entries(log), entries(11..13, 4)),
@@ -140,7 +147,8 @@ fn compaction_keeps_the_term_of_the_last_discarded_entry() {
 
 #[test]
 fn reset_discards_all_entries() {
-    let membership = (ConfState { voters: vec![1, 5], ..ConfState::default() }, 4);
+    let membership =
+        Membership { config: ConfState { voters: vec![1, 5], ..ConfState::default() }, index: 4 };
     for (index, commit) in [(9, 9), (50, 50)] {
         let hard_state = HardState { term: 7, vote: 3, commit: 9, ..HardState::default() };
         on_both_disks(&[
@@ -148,16 +156,16 @@ fn reset_discards_all_entries() {
                 let hard_state = Some(hard_state.clone());
                 let write = LogWrite { entries: entries(1..21, 1), hard_state, ..LogWrite::default() };
                 log.write(write).unwrap();
-                log.reset(index, 6, membership.clone(), 1).unwrap();
+                log.reset(Position { index, term: 6 }, membership.clone(), 1).unwrap();
                 assert_eq!(
                     (log.truncated(), log.last_index(), all_entries(log).len()),
-                    ((index, 6), index, 0)
+                    (Position { index, term: 6 }, index, 0)
                 );
             },
             &|log: &mut dyn RaftLog| {
                 assert_eq!(
                     (log.truncated(), log.last_index(), all_entries(log).len()),
-                    ((index, 6), index, 0)
+                    (Position { index, term: 6 }, index, 0)
                 );
                 assert_eq!(log.hard_state(), HardState { commit, ..hard_state.clone() });
                 assert_eq!(log.membership(), membership);
@@ -231,7 +239,7 @@ fn compaction_releases_segments() {
     log.close().unwrap();
     for _ in 0..2 {
         let mut log = open(dir.path(), 1 << 20);
-        assert_eq!((log.truncated(), log.last_index()), ((260, 3), 300));
+        assert_eq!((log.truncated(), log.last_index()), (Position { index: 260, term: 3 }, 300));
         let kept = all_entries(&log);
         assert_eq!(kept.len(), 40);
         assert!(kept.iter().all(|entry| entry.data == data));
@@ -327,7 +335,7 @@ fn corruption_is_reported_unless_it_could_be_a_torn_write() {
 /// The expected contents of a log.
 #[derive(Default, Clone, PartialEq, Debug)]
 struct Model {
-    truncated: (u64, u64),
+    truncated: Position,
     entries: Vec<Entry>,
     term: u64,
 }
@@ -336,37 +344,39 @@ impl Model {
     fn from_log(log: &SegmentLog) -> Result<Model> {
         let truncated = log.truncated();
         let term = log.hard_state().term;
-        let entries = log.entries(truncated.0 + 1, log.last_index() + 1, u64::MAX)?;
+        let entries = log.entries(truncated.index + 1, log.last_index() + 1, u64::MAX)?;
         Ok(Model { truncated, entries, term })
     }
 
     fn last(&self) -> u64 {
-        self.truncated.0 + self.entries.len() as u64
+        self.truncated.index + self.entries.len() as u64
     }
 }
 
 /// Applies one random operation to both the log and the model.
 fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<()> {
-    let first = model.truncated.0;
+    let first = model.truncated.index;
     let last = model.last();
     let random_index = first + rng.up_to((last - first) as usize) as u64;
     model.term += 1;
     match rng.up_to(12) {
         0 if random_index > first => {
-            model.truncated = (random_index, model.entries[(random_index - first - 1) as usize].term);
+            model.truncated = Position {
+                index: random_index,
+                term: model.entries[(random_index - first - 1) as usize].term,
+            };
             model.entries.drain(..(random_index - first) as usize);
             model.term -= 1;
             log.compact_to(random_index)
         }
         1 if rng.up_to(3) == 0 => {
             let index = last + rng.up_to(5) as u64;
-            model.truncated = (index, model.term);
+            model.truncated = Position { index, term: model.term };
             model.entries.clear();
             model.term -= 1;
             log.reset(
-                index,
-                model.term + 1,
-                (ConfState { voters: vec![index], ..ConfState::default() }, index),
+                model.truncated,
+                Membership { config: ConfState { voters: vec![index], ..ConfState::default() }, index },
                 1,
             )
         }

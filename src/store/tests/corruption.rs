@@ -9,7 +9,7 @@ use crate::store::doubles::SeededRng;
 use crate::store::fs_util;
 use crate::store::identity::{self, Identity};
 use crate::store::keys;
-use crate::store::log::{LogWrite, RaftLog};
+use crate::store::log::{LogWrite, Membership, Position, RaftLog};
 use crate::store::state::{Generations, WriteBatch};
 use raft::eraftpb::{ConfState, HardState};
 use std::fs;
@@ -143,7 +143,10 @@ fn closed_directory_can_be_copied_and_counts_starts() {
     verify(&copied).unwrap();
     let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
     assert_eq!(data_dir.identity().start_count, 2);
-    assert_eq!(stores.log.membership(), (ConfState { voters: vec![1], ..ConfState::default() }, 0));
+    assert_eq!(
+        stores.log.membership(),
+        Membership { config: ConfState { voters: vec![1], ..ConfState::default() }, index: 0 }
+    );
     drop((stores, data_dir));
     assert_eq!(identity::read(&original).unwrap().unwrap().start_count, 2);
     verify(&original).unwrap();
@@ -217,7 +220,7 @@ fn interrupted_bootstrap_can_be_retried() {
     drop(data_dir);
     let mut data_dir = bootstrap(dir.path());
     let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
-    assert_eq!((stores.log.truncated(), stores.log.last_index()), ((0, 0), 0));
+    assert_eq!((stores.log.truncated(), stores.log.last_index()), (Position { index: 0, term: 0 }, 0));
     drop(stores);
     let result = data_dir.bootstrap(ConfState::default(), &WriteBatch::default(), CACHE_SIZE);
     assert_eq!(result.unwrap_err().code(), ErrorCode::Conflict);

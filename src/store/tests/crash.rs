@@ -181,7 +181,7 @@ fn survives_crashes(seed: u64, replay_wal: bool) -> bool {
         let counters = state.get(&keys::COUNTERS_ROW).unwrap().unwrap();
         let applied = keys::decode_applied(&counters).unwrap().0;
         let last = log.last_index();
-        if last < acknowledged || applied > last || applied < log.truncated().0 {
+        if last < acknowledged || applied > last || applied < log.truncated().index {
             return false;
         }
         (applied + 1..=last).for_each(|index| apply(index).unwrap());

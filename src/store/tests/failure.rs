@@ -12,7 +12,7 @@ use crate::store::disk::SystemDisk;
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
 use crate::store::keys;
 use crate::store::leveldb::{LevelDbContext, LevelDbState};
-use crate::store::log::{LogWrite, RaftLog, SEGMENT_SIZE, SegmentLog};
+use crate::store::log::{LogWrite, Membership, Position, RaftLog, SEGMENT_SIZE, SegmentLog};
 use crate::store::state::{GenerationBuilder, Generations, State, WriteBatch};
 use raft::eraftpb::ConfState;
 use std::fs::{self, OpenOptions};
@@ -68,8 +68,17 @@ fn log_rejects_writes_after_a_disk_error_and_drops_cleanly() {
         assert!(retry_error.to_string().contains("failed earlier"), "{retry_error}");
         assert_eq!(log.sync_count(), 1, "the failed append must not count as durable");
         assert_eq!(log.entries(1, 4, u64::MAX).unwrap(), entries(1..4, 1));
-        assert!(log.compact_to(2).is_err() && log.reset(9, 9, (ConfState::default(), 9), 2).is_err());
-        assert_eq!(log.truncated(), (0, 0));
+        assert!(
+            log.compact_to(2).is_err()
+                && log
+                    .reset(
+                        Position { index: 9, term: 9 },
+                        Membership { config: ConfState::default(), index: 9 },
+                        2
+                    )
+                    .is_err()
+        );
+        assert_eq!(log.truncated(), Position { index: 0, term: 0 });
         drop(log);
     }
 }

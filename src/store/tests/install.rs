@@ -8,7 +8,7 @@ use crate::error::{ErrorCode, Result};
 use crate::store::data_dir::{DataDir, Stores};
 use crate::store::doubles::{MemoryGenerations, SeededRng, SimDisk};
 use crate::store::keys;
-use crate::store::log::{LogWrite, RaftLog, SegmentLog};
+use crate::store::log::{LogWrite, Membership, Position, RaftLog, SegmentLog};
 use crate::store::state::{GenerationBuilder, Generations, State, WriteBatch};
 use raft::eraftpb::{ConfState, HardState};
 use std::ops::ControlFlow;
@@ -27,8 +27,11 @@ fn counters(index: u64, term: u64) -> WriteBatch {
 }
 
 /// Returns the membership of the test snapshot (entry 20 of term 2) and the index at which it took effect.
-fn membership() -> (ConfState, u64) {
-    (ConfState { voters: vec![1, 2, 3], learners: vec![4], ..ConfState::default() }, 15)
+fn membership() -> Membership {
+    Membership {
+        config: ConfState { voters: vec![1, 2, 3], learners: vec![4], ..ConfState::default() },
+        index: 15,
+    }
 }
 
 fn hard_state() -> HardState {
@@ -40,7 +43,7 @@ fn follower(path: &Path) -> (DataDir, Stores) {
     let mut data_dir = DataDir::open(path, NodeKind::Worker).unwrap();
     data_dir.bootstrap(ConfState::default(), &counters(0, 0), CACHE_SIZE).unwrap();
     let mut stores = data_dir.open_stores(CACHE_SIZE).unwrap();
-    assert_eq!(stores.log.membership(), (ConfState::default(), 0));
+    assert_eq!(stores.log.membership(), Membership::default());
     let hard_state = Some(hard_state());
     let entries = entries(1..OLD_LAST + 1, 1);
     stores.log.write(LogWrite { entries, hard_state, ..LogWrite::default() }).unwrap();
@@ -64,7 +67,7 @@ fn install_snapshot(stores: &mut Stores) {
     let mut builder = stores.state.begin().unwrap();
     fill(&mut builder);
     builder.finish().unwrap();
-    stores.log.reset(20, 2, membership(), builder.persist()).unwrap();
+    stores.log.reset(Position { index: 20, term: 2 }, membership(), builder.persist()).unwrap();
     stores.state.activate(builder);
 }
 
@@ -88,13 +91,13 @@ fn assert_recovers(path: &Path, installed: bool) {
             .unwrap();
         let actual = (log.truncated(), log.last_index(), applied, count, log.membership());
         if installed {
-            assert_eq!(actual, ((20, 2), 20, (20, 2), 50, membership()));
+            assert_eq!(actual, (Position { index: 20, term: 2 }, 20, (20, 2), 50, membership()));
             assert_eq!(log.hard_state(), HardState { commit: 20, ..hard_state() });
             append(&mut stores.log, entries(21..23, 3));
             let live = stores.log.generation();
-            stores.log.reset(20, 2, membership(), live).unwrap();
+            stores.log.reset(Position { index: 20, term: 2 }, membership(), live).unwrap();
         } else {
-            assert_eq!(actual, ((0, 0), OLD_LAST, (OLD_APPLIED, 1), 0, (ConfState::default(), 0)));
+            assert_eq!(actual, (Position::default(), OLD_LAST, (OLD_APPLIED, 1), 0, Membership::default()));
             assert_eq!(log.hard_state(), hard_state());
         }
     }
@@ -121,7 +124,7 @@ fn crash_at_any_install_step_recovers_the_old_or_the_new_state() {
     assert_copy_recovers(&path, false);
     let number = builder.persist();
     assert_copy_recovers(&path, false);
-    stores.log.reset(20, 2, membership(), number).unwrap();
+    stores.log.reset(Position { index: 20, term: 2 }, membership(), number).unwrap();
     assert_copy_recovers(&path, true);
     // Hold a reader so that the old generation is not removed during the copy.
     let reader = stores.state.live();
@@ -139,7 +142,7 @@ fn installed_snapshot_survives_a_clean_restart() {
     install_snapshot(&mut stores);
     data_dir.close_stores(stores).unwrap();
     let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
-    assert_eq!((stores.log.truncated(), stores.log.hard_state().vote), ((20, 2), 2));
+    assert_eq!((stores.log.truncated(), stores.log.hard_state().vote), (Position { index: 20, term: 2 }, 2));
 }
 
 #[test]
@@ -160,7 +163,7 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         let dir = tempfile::tempdir().unwrap();
         let (mut data_dir, mut stores) = follower(dir.path());
         let joint = ConfState { voters: vec![1, 2, 3], voters_outgoing: vec![1, 2], ..ConfState::default() };
-        let membership = Some((joint, 2));
+        let membership = Some(Membership { config: joint, index: 2 });
         stores.log.write(LogWrite { membership, ..LogWrite::default() }).unwrap();
         let mut last = OLD_LAST;
         let mut membership_index = 2;
@@ -188,7 +191,11 @@ fn promotion_works_after_a_close_a_kill_or_an_install() {
         };
         let stores = data_dir.open_stores(CACHE_SIZE).unwrap();
         let single_voter = ConfState { voters: vec![2], ..ConfState::default() };
-        assert_eq!(stores.log.membership(), (single_voter, membership_index), "{case}");
+        assert_eq!(
+            stores.log.membership(),
+            Membership { config: single_voter, index: membership_index },
+            "{case}"
+        );
         assert_eq!(stores.log.last_index(), last);
         assert_eq!((stores.log.hard_state().term, stores.log.hard_state().vote), (3, 2));
     }
@@ -240,8 +247,8 @@ fn term_at(index: u64) -> u64 {
     index / 10 + 1
 }
 
-fn membership_at(index: u64) -> (ConfState, u64) {
-    (ConfState { voters: vec![index], ..ConfState::default() }, index)
+fn membership_at(index: u64) -> Membership {
+    Membership { config: ConfState { voters: vec![index], ..ConfState::default() }, index }
 }
 
 /// What a follower has acknowledged, and therefore must retain across crashes.
@@ -249,7 +256,7 @@ fn membership_at(index: u64) -> (ConfState, u64) {
 struct Guarantees {
     acknowledged: u64,
     hard_state: HardState,
-    membership: (ConfState, u64),
+    membership: Membership,
     installs: u64,
 }
 
@@ -311,11 +318,11 @@ fn install(log: &mut SegmentLog, generations: &mut MemoryGenerations, index: u64
     let membership = membership_at(index);
     let number = builder.persist();
     if bug == Bug::ResetBeforeFinish {
-        log.reset(index, term_at(index), membership, number)?;
+        log.reset(Position { index, term: term_at(index) }, membership, number)?;
         builder.finish()?;
     } else {
         builder.finish()?;
-        log.reset(index, term_at(index), membership, number)?;
+        log.reset(Position { index, term: term_at(index) }, membership, number)?;
     }
     generations.activate(builder);
     Ok(())
@@ -362,7 +369,7 @@ fn check_recovery((log, generations): &SimStores, expected: &Guarantees) -> std:
         generations.live().get(&keys::COUNTERS_ROW).unwrap().ok_or("the counters row is missing")?;
     let applied = keys::decode_applied(&counters).unwrap();
     let hard_state = log.hard_state();
-    let first = log.truncated().0;
+    let first = log.truncated().index;
     let last = log.last_index();
     let problems = [
         (last < expected.acknowledged, "an acknowledged entry was lost"),
@@ -374,9 +381,9 @@ fn check_recovery((log, generations): &SimStores, expected: &Guarantees) -> std:
             hard_state.term == expected.hard_state.term && hard_state.vote != expected.hard_state.vote,
             "the vote was lost",
         ),
-        (log.membership().1 < expected.membership.1, "the membership went backwards"),
+        (log.membership().index < expected.membership.index, "the membership went backwards"),
         (
-            log.membership() != expected_membership(log.membership().1),
+            log.membership() != expected_membership(log.membership().index),
             "the membership does not match its index",
         ),
     ];
@@ -388,8 +395,8 @@ fn check_recovery((log, generations): &SimStores, expected: &Guarantees) -> std:
     }
 }
 
-fn expected_membership(index: u64) -> (ConfState, u64) {
-    if index == 0 { (ConfState::default(), 0) } else { membership_at(index) }
+fn expected_membership(index: u64) -> Membership {
+    if index == 0 { Membership::default() } else { membership_at(index) }
 }
 
 #[test]

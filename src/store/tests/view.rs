@@ -4,7 +4,7 @@ use super::{create, eventually, install, on_both_backends, open, rows, scan, str
 use crate::error::{ErrorCode, Result};
 use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::keys;
-use crate::store::log::RaftLog;
+use crate::store::log::{Membership, Position, RaftLog};
 use crate::store::state::{GenerationBuilder, Generations, View, WriteBatch};
 use raft::eraftpb::ConfState;
 use std::collections::BTreeMap;
@@ -95,7 +95,7 @@ fn built_generation_becomes_live_once_the_log_refers_to_it() {
         drop((old, new, log, generations));
         // A complete generation that the log never refers to is discarded on the next open.
         let (log, mut generations) = open();
-        assert_eq!(log.truncated(), (7, 2));
+        assert_eq!(log.truncated(), Position { index: 7, term: 2 });
         fill(generations.begin().unwrap(), 9, "newer").persist();
         drop((log, generations));
         let (_, generations) = open();
@@ -235,7 +235,7 @@ fn install_is_atomic_under_faults() {
             disk.kill()
         }
         let (log, generations) = disk.open();
-        let installed = log.truncated() == (7, 2);
+        let installed = log.truncated() == Position { index: 7, term: 2 };
         let expected = if installed { [("n", "new")] } else { [("a", "1")] };
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&expected));
         *outcomes.entry((seed % 4, installed)).or_insert(0) += 1;
@@ -250,7 +250,7 @@ fn digest_depends_only_on_the_rows() {
     let first = disk(1);
     let second = disk(2);
     assert_eq!(
-        (first.digest(), first.open().0.membership() == (ConfState::default(), 0)),
+        (first.digest(), first.open().0.membership() == Membership::default()),
         (second.digest(), true)
     );
     let mut rng = SeededRng::new(5);

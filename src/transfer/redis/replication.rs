@@ -123,6 +123,7 @@ pub fn other_history(address: &str) -> Error {
     let detail = format!(
         "{address} cannot continue the copy in catstore: it has restarted or been replaced, and may have lost data"
     );
-    Error::new(ErrorCode::Conflict, detail)
-        .hint("check the source, then replace the copy with --start-over; or keep it with `catstore import unlock`")
+    Error::new(ErrorCode::Conflict, detail).hint(
+        "check the source, then replace the copy with --start-over; or keep it with `catstore import unlock`",
+    )
 }

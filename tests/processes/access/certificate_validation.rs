@@ -20,8 +20,7 @@ fn sign(name: &str) -> String {
 
 fn env_with_certificate() -> TestEnv {
     let env = TestEnv::new();
-    let script =
-        "$CATSTORE_BIN token tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
+    let script = "$CATSTORE_BIN token tls cat; openssl req -new -key cat.key -subj /CN=localhost -out cat.csr
         echo subjectAltName=IP:127.0.0.1 > right.ext; echo subjectAltName=DNS:elsewhere > wrong.ext";
     shell(&env, script).assert_exit(0);
     env

@@ -13,10 +13,11 @@ use crate::kv::types::key::KeyCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::ttl::Ttl;
 use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Position, StateMachine as _,
+    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, StateMachine as _,
 };
 use crate::store::doubles::empty_value_log;
 use crate::store::keys;
+use crate::store::log::Position;
 use crate::store::record::{self, ChunkLayout};
 use crate::store::state::{State, View, Visitor, WriteBatch};
 use crate::store::value_log::ValueLog;

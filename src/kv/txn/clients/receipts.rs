@@ -8,7 +8,7 @@
 //! continues with the first transaction that the receipt lacks. Receipts therefore need not migrate with their slots.
 
 use super::quotas::adjust_count;
-use super::sessions::{self, Remembered, SessionRecord, SessionId};
+use super::sessions::{self, Remembered, SessionId, SessionRecord};
 use crate::access::Tenant;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};

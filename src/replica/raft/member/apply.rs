@@ -7,10 +7,10 @@
 
 use super::{DigestTask, Member, Pending, Task};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{Applied, DigestInstruction, Effect, Payload, Position, StateMachine};
+use crate::replica::machine::{Applied, DigestInstruction, Effect, Payload, StateMachine};
 use crate::replica::raft::change::decode_change;
 use crate::replica::raft::churn::Churn;
-use crate::store::log::RaftLog;
+use crate::store::log::{Position, RaftLog};
 use crate::store::state::{Generations, WriteBatch};
 use raft::eraftpb::{Entry, EntryType};
 
@@ -121,7 +121,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.snapshot = None;
             self.churn.add(churn);
             self.unflushed += replay_cost;
-            self.core.applied(now, at.index, at.term);
+            self.core.applied(now, at);
             self.finish_entry(now, at, needs_compaction);
         }
         if self.can_catch_up() {
@@ -224,11 +224,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.unflushed += replay_cost(entry.data.len(), &batch);
                 self.churn.record(entry.data.len(), &batch);
                 self.state.write_owned(batch)?;
-                self.core.applied(now, entry.index, entry.term);
+                self.core.applied(now, at);
             }
             Effect::Replace(rows) => {
                 self.state = self.config.with_memtable(self.generations.replace(&rows, self.core.log_mut())?);
-                self.core.applied(now, entry.index, entry.term);
+                self.core.applied(now, at);
                 // A new generation is durable when it goes live, so the log can be truncated immediately.
                 self.replicated = entry.index.min(self.core.lowest_needed(now).saturating_sub(1));
                 let archived = self.history.expired_for_archiver(self.core.log(), self.machine.archived());

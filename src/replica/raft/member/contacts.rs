@@ -9,7 +9,8 @@
 //! - It is *outdated* if another has seen a later state of it.
 //! - It elects nobody who lacks what a reachable member has. This covers witnesses that have restarted.
 //! - If its host takes its disk for an old copy, it is *suspect* until it has caught up with a leader. Any other member
-//!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable.
+//!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable. Otherwise it follows only
+//!   a leader that holds its lease, because any other may have been replaced in a term that this member has forgotten.
 //! - Members whose committed entries conflict ignore each other. The one that meets a leader of the other history has
 //!   *diverged*.
 //!
@@ -18,11 +19,12 @@
 use super::{Member, MemberHost};
 use crate::cluster::membership::{CurrentMembership, MembershipChange};
 use crate::error::{Error, ErrorCode};
-use crate::replica::machine::{Position, StateMachine};
+use crate::replica::machine::StateMachine;
 use crate::replica::raft::core::{ACTIVE_MS, TICK_MS};
 use crate::replica::raft::envelope::{Header, Run, Watermark};
+use crate::replica::raft::history::TimedIndex;
 use crate::replica::raft::space::Space;
-use crate::store::log::RaftLog;
+use crate::store::log::{Position, RaftLog};
 use crate::store::state::Generations;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::BTreeMap;
@@ -56,7 +58,7 @@ struct Contact {
     heard_at: u64,
     watermark: Watermark,
     /// An index that the other member has yet to apply, and when this one had applied it.
-    target: (u64, u64),
+    target: TimedIndex,
     /// The time of the last target that the other member has reached.
     caught_up_at: Option<u64>,
 }
@@ -102,20 +104,29 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let is_relied_on = header.leads_quorum || self.core.is_leader();
         self.core.excuse_silence(from, if is_relied_on { now + header.health.max_silence_ms() } else { 0 });
 
-        // Pass the messages to Raft, except those of candidates that this member must not elect.
         for message in messages {
-            let is_candidacy = matches!(
-                message.get_msg_type(),
-                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-            );
-            if !is_candidacy || self.may_elect(now, Position { index: message.index, term: message.log_term })
-            {
+            if self.may_step(now, header, &message) {
                 self.step(now, message);
             }
         }
         if header.leads_quorum {
             self.observe_commit(now, from, header.commit.index);
             self.handover.follow(now, from, &header.health);
+        }
+    }
+
+    /// Returns whether Raft may see `message`. It sees nothing of a candidate that this member must not elect, or of a leader that
+    /// it must not follow.
+    fn may_step(&self, now: u64, header: &Header, message: &Message) -> bool {
+        match message.get_msg_type() {
+            MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                self.may_elect(now, Position { index: message.index, term: message.log_term })
+            }
+            MessageType::MsgAppend
+            | MessageType::MsgHeartbeat
+            | MessageType::MsgSnapshot
+            | MessageType::MsgTimeoutNow => header.holds_lease || !self.awaits_witnesses(now),
+            _ => true,
         }
     }
 
@@ -154,10 +165,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Returns the members that answer this leader and apply what it sends. It is empty on other members.
     pub fn keeping_up(&self, now: u64) -> Vec<u64> {
         let active = if self.core.is_leader() { self.core.active(now) } else { Vec::new() };
-        let keeps_up = |(id, contact): &(u64, &Contact)| {
-            active.contains(id) && contact.caught_up_at.is_some_and(|at| now.saturating_sub(at) <= MAX_LAG_MS)
-        };
-        self.reachable(now).filter(keeps_up).map(|(id, _)| id).collect()
+        let mut members = Vec::new();
+        for (id, contact) in self.reachable(now) {
+            let is_current = contact.caught_up_at.is_some_and(|at| now.saturating_sub(at) <= MAX_LAG_MS);
+            if is_current && active.contains(&id) {
+                members.push(id);
+            }
+        }
+        members
     }
 
     fn session(&self) -> u64 {
@@ -168,7 +183,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let log = self.core.log();
         let term = log.hard_state().term;
         let has_entry_of_term = log.term(self.core.synced_index()).is_ok_and(|last| last == Some(term));
-        (term, if has_entry_of_term { self.core.synced_index() } else { 0 })
+        Watermark { term, index: if has_entry_of_term { self.core.synced_index() } else { 0 } }
     }
 
     /// Returns the term of entry `index`, unless it is unknown.
@@ -180,7 +195,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn record_contact(&mut self, now: u64, from: u64, header: &Header) {
-        let target = (self.machine.position().index, now);
+        let target = TimedIndex { index: self.machine.position().index, at: now };
         let new = Contact {
             header: *header,
             heard_at: now,
@@ -192,10 +207,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         contact.header = *header;
         contact.heard_at = now;
         contact.watermark = contact.watermark.max(header.watermark);
-        if let Some((_, at)) =
-            [target, contact.target].into_iter().find(|(index, _)| header.applied >= *index)
-        {
-            contact.caught_up_at = Some(at);
+
+        // Under constant writes a follower is never level with its leader, so it is measured against an earlier index.
+        if header.applied >= target.index {
+            contact.caught_up_at = Some(now);
+            contact.target = target;
+        } else if header.applied >= contact.target.index {
+            contact.caught_up_at = Some(contact.target.at);
             contact.target = target;
         }
     }
@@ -212,7 +230,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// such members, at least the one with the higher commit index can tell.
     fn conflicts_with(&self, header: &Header) -> bool {
         // A leader has every entry that was committed up to its term.
-        let is_complete = self.core.is_leader() && header.watermark.0 <= self.core.term();
+        let is_complete = self.core.is_leader() && header.watermark.term <= self.core.term();
         (is_complete || header.commit.index <= self.core.commit()) && self.lacks(header.commit)
     }
 
@@ -255,14 +273,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Returns whether a member whose log ends at `last` may get this member's vote.
     pub(super) fn may_elect(&self, now: u64, last: Position) -> bool {
-        let is_patient = self.is_suspect()
-            || self.fresh.at.is_none()
-                && self.contacts.listened_ms < self.config.probation.millis + PATIENCE_MS;
-        let has_more = |(id, Contact { header, .. }): (u64, &Contact)| {
-            last.is_behind(header.commit)
-                || is_patient && last.is_behind(header.last) && self.core.membership().voters.contains(&id)
-        };
-        !self.is_on_probation() && !self.awaits_witnesses(now) && !self.reachable(now).any(has_more)
+        if self.is_on_probation() || self.awaits_witnesses(now) {
+            return false;
+        }
+        let has_just_started =
+            self.fresh.at.is_none() && self.contacts.listened_ms < self.config.probation.millis + PATIENCE_MS;
+        let is_patient = self.is_suspect() || has_just_started;
+        for (id, Contact { header, .. }) in self.reachable(now) {
+            let is_better_voter = last.is_behind(header.last) && self.core.membership().voters.contains(&id);
+            if last.is_behind(header.commit) || is_patient && is_better_voter {
+                return false;
+            }
+        }
+        true
     }
 
     /// Returns the members that this one greets. Learners have nothing to say to each other.
@@ -301,7 +324,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.contacts.listened_ms += if self.has_applied_committed() { elapsed_ms } else { 0 };
         self.contacts.is_greeting_due = true;
         // The commit index of a new leader may be old, but an entry of its term follows all that were acknowledged.
-        if self.is_suspect() && self.fresh.at.is_some() && self.watermark().1 > 0 {
+        if self.is_suspect() && self.fresh.at.is_some() && self.watermark().index > 0 {
             self.contacts.is_suspect = false;
         }
         self.end_probation_if_due(now);
@@ -345,6 +368,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             commit: Position { index: commit, term: self.term_at(commit).unwrap_or_default() },
             applied: self.machine.position().index,
             leads_quorum: self.core.leads_quorum(now),
+            holds_lease: self.core.status().lease > now,
             is_replicated: self.is_replicated(),
             health: self.handover.health,
             your_session: theirs.map_or(0, |header| header.session),
@@ -365,11 +389,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Returns a transfer of leadership if this leader holds its group back, or if its host leads too many groups.
     pub(super) fn hand_over(&mut self, now: u64, current: &CurrentMembership) -> Option<MembershipChange> {
-        let is_ready = |id: &u64| {
-            current.voters.contains(id) && current.peers.get(id).is_some_and(|peer| peer.caught_up)
-        };
-        let others = self.keeping_up(now).into_iter().filter(is_ready);
-        let others: Vec<_> = others.map(|id| (id, self.contacts.heard[&id].header.health)).collect();
+        let mut others = Vec::new();
+        for id in self.keeping_up(now) {
+            if current.voters.contains(&id) && current.peers.get(&id).is_some_and(|peer| peer.caught_up) {
+                others.push((id, self.contacts.heard[&id].header.health));
+            }
+        }
         let quorum = current.voters.len() / 2 + 1;
         if let Some((successor, reason)) =
             self.handover.successor(now, self.core.term(), others.clone(), quorum)

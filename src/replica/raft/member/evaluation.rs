@@ -8,15 +8,13 @@
 
 use super::{BUSY_GRACE_MS, MAX_LEADER_BACKLOG, Member};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
-use crate::replica::machine::{
-    BatchContext, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
-};
+use crate::replica::machine::{BatchContext, Evaluator, Proposal, RequestClass, StateMachine, Ticket};
 use crate::replica::raft::accounts::TimeShare;
 use crate::replica::raft::clock::GroupTime;
 use crate::replica::raft::core::TICK_MS;
 use crate::replica::raft::outputs::MemberHost;
 use crate::replica::raft::queue::{Cutoff, Queued};
-use crate::store::log::{MAX_ENTRY_SIZE, RaftLog};
+use crate::store::log::{MAX_ENTRY_SIZE, Position, RaftLog};
 use crate::store::state::Generations;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -78,13 +76,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether a request would be evaluated or rejected now, rather than wait for earlier entries to be applied,
     /// for a long transaction, for the write backlog to shrink, or for disk space to be released.
     pub fn accepts_requests(&self) -> bool {
-        let is_ready = || {
-            self.long.is_none()
-                && self.can_follow_log()
-                && !self.space.must_wait(false)
-                && !self.is_throttled()
-        };
-        !self.core.is_leader() || self.core.is_transferring() || is_ready()
+        if !self.core.is_leader() || self.core.is_transferring() {
+            return true;
+        }
+        self.long.is_none() && self.can_follow_log() && !self.space.must_wait(false) && !self.is_throttled()
     }
 
     /// Whether a batch can be evaluated on the state at the end of the log. A long transaction waits until nothing is in flight.
@@ -265,14 +260,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             // Writes that were rejected because the disk is full must not fill it with empty entries.
             self.space.admit(0, false)?;
         }
-        let (index, term) = self.core.propose(Vec::new(), payload)?;
+        let position = self.core.propose(Vec::new(), payload)?;
         assert_eq!(
-            index,
+            position.index,
             self.machine.position().index + self.in_flight.len() as u64 + 1,
             "an entry does not follow the state that it was computed from"
         );
         self.space.charge(size as u64);
-        Ok(Position { index, term })
+        Ok(position)
     }
 
     fn release(&mut self, responses: Vec<(Ticket, M::Response)>) {

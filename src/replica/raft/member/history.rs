@@ -10,33 +10,37 @@ use raft::eraftpb::Entry;
 /// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
 pub const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
+/// Empties the parts of a transaction whose last part is not before index `end`. Such a transaction was never completed: `end`
+/// is the end of a term or of the applied entries, and neither lies within a transaction that is going to be completed.
+fn blank_incomplete_parts(mut entries: Vec<Entry>, end: u64) -> Vec<Entry> {
+    for entry in &mut entries {
+        let Some(part) = Part::of(entry) else { continue };
+        let last_part = entry.index + u64::from(part.count - part.number);
+        if last_part >= end {
+            entry.data = Default::default();
+        }
+    }
+    entries
+}
+
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Starts reading applied entries at index `from`, up to about `max_bytes`. Returns `None` if that entry has
     /// been discarded. The parts of a transaction that was never completed are returned without their payloads.
     pub fn read_log(&self, from: u64, max_bytes: u64) -> Option<LogRead> {
         let log = self.core.log();
         let end = self.machine.position().index + 1;
-        if from <= log.truncated().0 {
+        if from <= log.truncated().index {
             return None;
         }
         if from >= end {
             return Some(LogRead::Ready(Vec::new()));
         }
         let end = self.end_of_term(from, end);
-        // The applied index is never in the middle of a transaction that is going to be completed.
-        let blank_discarded = move |mut entries: Vec<Entry>| {
-            for entry in &mut entries {
-                if Part::of(entry)
-                    .is_some_and(|part| entry.index + u64::from(part.count - part.number) >= end)
-                {
-                    entry.data = Default::default();
-                }
-            }
-            entries
-        };
         Some(match log.read_detached(from, end, max_bytes) {
-            LogRead::Ready(entries) => LogRead::Ready(blank_discarded(entries)),
-            LogRead::Deferred(read) => LogRead::Deferred(Box::new(move || read().map(blank_discarded))),
+            LogRead::Ready(entries) => LogRead::Ready(blank_incomplete_parts(entries, end)),
+            LogRead::Deferred(read) => {
+                LogRead::Deferred(Box::new(move || Ok(blank_incomplete_parts(read()?, end))))
+            }
         })
     }
 
@@ -49,20 +53,24 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         while index + 1 < end {
             let middle = index.midpoint(end);
-            *(if term_at(middle) == term { &mut index } else { &mut end }) = middle;
+            if term_at(middle) == term {
+                index = middle;
+            } else {
+                end = middle;
+            }
         }
         end
     }
 
     /// Whether the log has entries that are retained only as history.
     pub(in crate::replica) fn holds_history(&self) -> bool {
-        self.replicated > self.core.log().truncated().0
+        self.replicated > self.core.log().truncated().index
     }
 
     /// Whether the log may contain history. Unlike [`Member::holds_history`], this includes history from the
     /// previous run, which is not known until the first flush.
     pub(in crate::replica) fn may_hold_history(&self) -> bool {
-        let has_applied_entries = self.machine.position().index > self.core.log().truncated().0;
+        let has_applied_entries = self.machine.position().index > self.core.log().truncated().index;
         let has_readers = self.config.history.millis > 0 || self.machine.archived().is_some();
         self.holds_history() || self.flushed == 0 && has_readers && has_applied_entries
     }

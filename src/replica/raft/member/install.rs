@@ -2,9 +2,9 @@
 
 use super::{IncomingSnapshot, Lineage, Member, Progress};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{Position, StateMachine};
+use crate::replica::machine::StateMachine;
 use crate::replica::raft::snapshot::{Fetch, Offer, SnapshotName};
-use crate::store::log::RaftLog;
+use crate::store::log::{Membership, Position, RaftLog};
 use crate::store::state::{GenerationBuilder, Generations};
 use raft::eraftpb::{Message, Snapshot};
 
@@ -93,8 +93,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 format!("no snapshot is being built for entry {}", at.index),
             ));
         };
-        let membership = (meta.get_conf_state().clone(), at.index);
-        self.core.log_mut().reset(at.index, at.term, membership, built.persist())?;
+        let membership = Membership { config: meta.get_conf_state().clone(), index: at.index };
+        self.core.log_mut().reset(at, membership, built.persist())?;
         self.snapshot = None;
         self.state = self.config.with_memtable(self.generations.activate(built));
         let former = std::mem::replace(&mut self.machine, M::load(&*self.state, &self.machine_config)?);
@@ -106,7 +106,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return Err(Error::new(ErrorCode::Corrupt, detail));
         }
         self.lineage = Lineage::load(&*self.state)?;
-        self.core.installed(at.index, at.term);
+        self.core.installed(at);
         self.progress = Progress::at(at.index);
         self.unflushed = 0;
         self.outputs.installed = true;

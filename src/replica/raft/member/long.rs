@@ -9,7 +9,7 @@ use super::evaluation::InFlight;
 use super::{Member, Pending, Task};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::replica::machine::{
-    BatchContext, Callers, Effort, Evaluator, Position, Proposal, RequestClass, StateMachine, Ticket,
+    BatchContext, Callers, Effort, Evaluator, Proposal, RequestClass, StateMachine, Ticket,
 };
 use crate::replica::raft::clock::GroupTime;
 use crate::replica::raft::queue::Queued;
@@ -178,9 +178,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let payload = proposal.part(proposed);
         self.space.charge(payload.len() as u64);
         // The checks above rule out that Raft rejects the entry. If it did, only a new term could discard the others.
-        let (index, term) = self.core.propose(part.encode(), payload.into())?;
+        let position = self.core.propose(part.encode(), payload.into())?;
         if part.is_last() {
-            let position = Position { index, term };
             self.in_flight.push_back(InFlight { position, proposed_at: None, payload: None, responses });
         } else {
             self.long = Some(Long {

@@ -18,7 +18,7 @@ use super::churn::Churn;
 use super::clock::GroupClock;
 use super::core::{Core, Ready, Status};
 use super::handover::{Handover, Health};
-use super::history::History;
+use super::history::{History, TimedIndex};
 use super::lineage::Lineage;
 pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Outputs};
 use super::queue::FairQueue;
@@ -30,9 +30,9 @@ use super::task::Pending;
 pub use super::task::Task;
 use crate::cluster::membership::{DesiredMembership, next_change};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{Position, Snapshot, StateMachine, Ticket};
+use crate::replica::machine::{Snapshot, StateMachine, Ticket};
 use crate::store::gc::{Relocation, relocation_batch};
-use crate::store::log::{RaftLog, check_matches_state};
+use crate::store::log::{Position, RaftLog, check_matches_state};
 use crate::store::state::{Generations, MAX_WRITE_BACKLOG, State};
 use crate::system::CpuHealth;
 pub use apply::Part;
@@ -137,7 +137,7 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
 #[derive(Debug, Default)]
 struct Freshness {
     /// The leader's latest commit index, and when it was received.
-    leader_commit: Option<(u64, u64)>,
+    leader_commit: Option<TimedIndex>,
     /// The last time at which this member had applied everything that was committed.
     at: Option<u64>,
 }
@@ -281,9 +281,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Records the commit index that member `from` reported with its latest messages.
     fn observe_commit(&mut self, now: u64, from: u64, commit: u64) {
         // Appends use their own connection, so an older commit index can arrive after a newer one.
-        let is_old = self.fresh.leader_commit.is_some_and(|(known, _)| commit < known);
+        let is_old = self.fresh.leader_commit.is_some_and(|known| commit < known.index);
         if self.core.status().leader == from && !is_old {
-            self.fresh.leader_commit = Some((commit, now));
+            self.fresh.leader_commit = Some(TimedIndex { index: commit, at: now });
         }
     }
 
@@ -394,8 +394,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         outputs.reads.extend(self.reads.take_ready(is_leader, readable));
 
         // Note when the state was last known to be current, which bounds the lag of stale reads.
-        if self.fresh.leader_commit.is_some_and(|(commit, _)| commit <= self.machine.position().index) {
-            self.fresh.at = self.fresh.leader_commit.map(|(_, at)| at);
+        if let Some(commit) = self.fresh.leader_commit
+            && commit.index <= self.machine.position().index
+        {
+            self.fresh.at = Some(commit.at);
         }
         if self.published.lease > now {
             // Under the lease, no other member can have committed anything.
@@ -424,7 +426,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let alone = self.core.is_only_member();
         let log = self.core.log();
         let is_long = log.size_bytes() > self.config.retained_log_bytes
-            || index.saturating_sub(log.truncated().0) > MAX_RETAINED_ENTRIES;
+            || index.saturating_sub(log.truncated().index) > MAX_RETAINED_ENTRIES;
         let kept = if alone || is_long {
             index
         } else {
@@ -625,8 +627,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn handle(&mut self, now: u64, mut ready: Ready, host: &mut dyn MemberHost) -> Result<()> {
-        for (number, index) in std::mem::take(&mut ready.confirmed) {
-            self.reads.confirm(number, index);
+        for round in std::mem::take(&mut ready.confirmed) {
+            self.reads.confirm(round.number, round.read_index);
         }
         self.send(now, std::mem::take(&mut ready.messages), host);
         let installed = ready.snapshot.take().map(|snapshot| self.install(now, &snapshot)).transpose()?;
@@ -637,7 +639,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.handover.record_sync(now, host.now_us() - start_us);
         }
         if let Some(at) = installed {
-            self.core.applied(now, at.index, at.term);
+            self.core.applied(now, at);
         }
         self.publish(host);
         self.send(now, written.messages, host);
@@ -685,15 +687,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         let current = self.core.current(now);
-        let all_peers = || DesiredMembership {
+        // Until the masters have been heard, the group keeps the members that it has.
+        let desired = self.desired.clone().unwrap_or_else(|| DesiredMembership {
             members: current.peers.keys().copied().collect(),
             ..DesiredMembership::default()
-        };
-        let desired = self.desired.clone().unwrap_or_else(all_peers);
-        let change = next_change(&desired, &current, self.leaving.is_some());
-        if let Some(change) =
-            change.or_else(|| if self.is_busy() { None } else { self.hand_over(now, &current) })
-        {
+        });
+        let mut change = next_change(&desired, &current, self.leaving.is_some());
+        if change.is_none() && !self.is_busy() {
+            change = self.hand_over(now, &current);
+        }
+        if let Some(change) = change {
             log::info!("membership change: {change}");
             self.core.change(&change);
         }
@@ -702,7 +705,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
 /// Checks that `log` is consistent with a state whose last applied entry is `applied`.
 fn validate_log<L: RaftLog>(log: &L, applied: Position) -> Result<()> {
-    check_matches_state(log, applied.index, applied.term)?;
+    check_matches_state(log, applied)?;
     // raft-rs reads these entries next, and would panic if one is corrupt.
     let mut next = applied.index + 1;
     let end = log.hard_state().commit + 1;

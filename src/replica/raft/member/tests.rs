@@ -286,6 +286,27 @@ fn suspect_member_waits_for_its_witness() {
 }
 
 #[test]
+fn suspect_member_does_not_follow_a_leader_that_it_has_helped_to_replace() {
+    let mut group = Group::converged(3);
+    group.commit(0);
+    let snapshot = group.disks[&2].snapshot(2);
+    let paused = group.members.remove(&1).unwrap();
+    group.commit(1);
+
+    // Only member 3 has the new term and the write now, and it is cut off.
+    group.isolated.insert(3);
+    group.restart(2, snapshot);
+    group.members.get_mut(&2).unwrap().suspect();
+    group.ticks_until(|group| !group.members[&2].is_on_probation());
+
+    // The old leader wakes up and is given a write.
+    group.members.insert(1, paused);
+    group.put(1, 7);
+    (0..50).for_each(|_| group.tick());
+    assert!(!matches!(group.response(7), Some(Ok(_))), "two histories were acknowledged");
+}
+
+#[test]
 fn old_copy_does_not_lead_after_a_long_replay() {
     let mut group = Group::configured(1, |config| config);
     group.commit(1);

@@ -13,6 +13,7 @@ use crate::replica::raft::snapshot::Fetch;
 use crate::replica::raft::task;
 use crate::replica::runtime::compaction::{self, CompactionResult};
 use crate::replica::runtime::inbox::Job;
+use crate::replica::runtime::transport::PeerTransport;
 use crate::replica::runtime::{digest, fetch};
 use crate::store::gc::{self, Relocation};
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
@@ -86,14 +87,22 @@ struct GcConditions {
 
 /// Work that runs on its own thread, one pass at a time.
 struct Task<T> {
-    running: Option<Receiver<(T, Duration)>>,
-    /// When the completion of the last pass was observed, and how long it took.
-    last: Option<(Instant, Duration)>,
+    running: Option<Receiver<Pass<T>>>,
+    /// When the completion of the last pass was observed.
+    ended: Option<Instant>,
+    /// How long the last pass took.
+    took: Duration,
+}
+
+/// A pass that has finished.
+struct Pass<T> {
+    result: T,
+    took: Duration,
 }
 
 impl<T> Default for Task<T> {
     fn default() -> Self {
-        Task { running: None, last: None }
+        Task { running: None, ended: None, took: Duration::ZERO }
     }
 }
 
@@ -103,8 +112,9 @@ impl<T: Send + 'static> Task<T> {
         self.running = Some(receiver);
         spawn(name, move || {
             let start = Instant::now();
+            let result = pass();
             // The replica may have been closed.
-            let _ = sender.send((pass(), start.elapsed()));
+            let _ = sender.send(Pass { result, took: start.elapsed() });
         });
     }
 
@@ -114,16 +124,35 @@ impl<T: Send + 'static> Task<T> {
         if !matches!(received, Err(TryRecvError::Empty)) {
             self.running = None;
         }
-        let (result, took) = received.ok()?;
-        self.last = Some((Instant::now(), took));
+        let Pass { result, took } = received.ok()?;
+        self.ended = Some(Instant::now());
+        self.took = took;
         Some(result)
     }
 
     /// Returns whether no pass is running, and the time since the last pass ended is at least `ratio` times its
     /// duration.
     fn is_cooled_down(&self, ratio: u32) -> bool {
-        self.running.is_none() && self.last.is_none_or(|(ended, took)| ended.elapsed() >= ratio * took)
+        self.running.is_none() && self.ended.is_none_or(|ended| ended.elapsed() >= ratio * self.took)
     }
+}
+
+/// Returns the value of `row` from the first of `members` that has it.
+fn fetch_from_any(
+    transport: &dyn PeerTransport,
+    sender: &envelope::Sender,
+    members: &[u64],
+    row: &[u8],
+) -> Result<Vec<u8>> {
+    let mut last_error = Error::new(ErrorCode::Corrupt, "no other member has the value");
+    for &member in members.iter().filter(|member| !transport.is_removed(**member)) {
+        let request = envelope::encode_request(sender, member, row);
+        match transport.fetch_row(member, request.into()) {
+            Ok(value) => return Ok(value.into()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 impl<M, L, G> Driver<M, L, G>
@@ -201,17 +230,7 @@ where
         let shared = self.inbox.shared.clone();
         let mut relocate = self.relocate();
         spawn("repair", move || {
-            let mut fetch_row = |row: &[u8], _: &[u8]| {
-                let mut last = Error::new(ErrorCode::Corrupt, "no other member has the value");
-                for member in others.iter().filter(|member| !transport.is_removed(**member)) {
-                    match transport.fetch_row(*member, envelope::encode_request(&sender, *member, row).into())
-                    {
-                        Ok(row) => return Ok(row.into()),
-                        Err(error) => last = error,
-                    }
-                }
-                Err(last)
-            };
+            let mut fetch_row = |row: &[u8], _: &[u8]| fetch_from_any(&*transport, &sender, &others, row);
             match gc::repair(&*state, &mut relocate, &mut fetch_row) {
                 Ok(0) => {}
                 Ok(count) => {

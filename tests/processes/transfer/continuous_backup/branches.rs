@@ -52,9 +52,7 @@ fn restore_after_a_reset_names_the_command_that_brings_back_only_that_group() {
     master.put(gone[0], "new");
 
     let refusal = repository.restore(&["--master", &master.address(), "--yes"]).assert_exit(4).stderr.clone();
-    assert!(
-        repository.list().text().contains("group 1 is on timeline 2, because it was reset")
-    );
+    assert!(repository.list().text().contains("group 1 is on timeline 2, because it was reset"));
     follow_advice(&repository, &refusal, 0, &master);
     master.assert_value(gone[0], "new");
     gone[1..].iter().for_each(|key| master.assert_value(key, "old"));
