@@ -27,6 +27,8 @@ pub enum Bug {
     NoSync,
     /// Members ignore what others have, and have seen of them.
     RollbackUnnoticed,
+    /// A member whose host knows of its rollback votes although its witnesses are away.
+    SuspicionIgnored,
     /// A member that believes it is the leader serves reads without a lease.
     ReadWithoutLease,
     /// A member votes immediately after a restart.
@@ -120,7 +122,7 @@ pub enum Bug {
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 55] = [
+const BUGS: [(Bug, &str); 56] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -131,6 +133,7 @@ const BUGS: [(Bug, &str); 55] = [
     (Bug::WatchListsNewerKeys, ""),
     (Bug::NoSync, ""),
     (Bug::RollbackUnnoticed, "rollbacks"),
+    (Bug::SuspicionIgnored, "rollbacks"),
     (Bug::ReadWithoutLease, ""),
     (Bug::VoteAfterRestart, "reads"),
     (Bug::LeaseAfterTransfer, ""),

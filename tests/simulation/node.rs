@@ -106,6 +106,8 @@ pub struct Node<M: SimMachine> {
     pub snapshot: Option<SimDisk>,
     /// Whether the disk has just returned to its snapshot.
     pub is_rolled_back: bool,
+    /// Whether the host knows of that rollback.
+    pub is_suspect: bool,
     /// Whether the member has learned of a rollback, and must never start again.
     pub is_quarantined: bool,
     pub clock: Clock,
@@ -275,6 +277,9 @@ impl<M: SimMachine> Node<M> {
                 log.write(unsynced)?;
             }
             let mut member = Member::<M, _, _>::open(config, M::config(sys, self.group), log, generations)?;
+            if self.is_suspect && sys.bug != Bug::SuspicionIgnored {
+                member.suspect();
+            }
             Ok((member.snapshot()?, member))
         });
         let (live, member) = match opened {
@@ -464,7 +469,7 @@ impl<M: SimMachine> Node<M> {
             ));
         }
         let log = process.member.core().log();
-        let first = process.applied.max(log.truncated().0) + 1;
+        let first = process.applied.max(log.truncated().index) + 1;
         let entries =
             if first <= applied { log.entries(first, applied + 1, u64::MAX) } else { Ok(Vec::new()) };
         let entries = entries.unwrap_or_default();
@@ -867,6 +872,7 @@ impl<M: SimMachine> Nodes<M> {
             disk,
             snapshot: None,
             is_rolled_back: false,
+            is_suspect: false,
             is_quarantined: false,
             clock,
             generation: 0,

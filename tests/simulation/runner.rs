@@ -72,6 +72,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "restarted with a wrong clock",
     "rolled-back member caught up",
     "rolled-back member quarantined",
+    "suspect member without its witnesses",
     "script exceeded its budget",
     "script executed",
     "serializable history",
