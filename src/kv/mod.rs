@@ -80,7 +80,7 @@ pub use types::hash::HashCommand;
 pub use types::hyperloglog::HyperLogLogCommand;
 pub use types::internal::InternalCommand;
 pub use types::key::{ExpireFlags, KeyCommand};
-pub use types::keyspace::{KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
+pub use types::keyspace::{FlushQuery, KeyspaceCommand, ListQuery, MAX_PAGE_BYTES};
 pub use types::list::ListCommand;
 pub use types::script_call::{ScriptCall, execute_script_call, parse_script_call};
 pub use types::set::SetCommand;

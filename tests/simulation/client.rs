@@ -329,7 +329,7 @@ impl Client {
             }
             305..=306 => {
                 sys.count("flush");
-                return Task { group, ..Task::single(KeyspaceCommand::Flush(Databases::only(0))) };
+                return Task { group, ..Task::single(KeyspaceCommand::flush(Databases::only(0))) };
             }
             271 => {
                 let digest = InternalCommand::Digest { id: sys.random.next_u64(), members: vec![1, 2, 3] };

@@ -1,6 +1,6 @@
 //! Locks that reserve databases for one writer, such as a live import.
 
-use crate::access::Databases;
+use crate::access::{Caller, Databases};
 use crate::api::SlotSet;
 use crate::api::slots::database_slot;
 use crate::encoding::codec::Blob;
@@ -34,6 +34,16 @@ impl Lock {
         Error::new(ErrorCode::Locked, self.describe())
             .outcome(ErrorOutcome::NothingWritten)
             .hint("complete it with `catstore import cut-over URL`, or end it with `catstore import unlock`")
+    }
+
+    /// Like [`Lock::error`]. An application learns neither the numbers of its databases, nor the address of the source.
+    pub fn error_for(&self, caller: &Caller) -> Error {
+        if caller.own_database().is_none() {
+            return self.error();
+        }
+        Error::new(ErrorCode::Locked, "this database is locked by an import")
+            .outcome(ErrorOutcome::NothingWritten)
+            .hint("an admin completes it with `catstore import cut-over URL`")
     }
 
     pub fn describe(&self) -> String {

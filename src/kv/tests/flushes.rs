@@ -100,7 +100,7 @@ fn flush_looks_like_deleting_every_key() {
     }
 
     // Nothing is left of the keys, their members and the floors.
-    flushing.run(KeyspaceCommand::Flush(Databases::ALL));
+    flushing.run(KeyspaceCommand::flush(Databases::ALL));
     for _ in 0..100 {
         flushing.clean_up_after(1000);
     }
@@ -118,9 +118,18 @@ fn flush_looks_like_deleting_every_key() {
 fn flush_writes_as_much_for_many_keys_as_for_one() {
     let mut group = Group::new();
     group.multi((0..2000).map(|number| parse(7, &format!("SET {number} v")))).unwrap();
-    group.run(KeyspaceCommand::Flush(Databases::only(7)));
+    group.run(KeyspaceCommand::flush(Databases::only(7)));
     assert!(group.entry_bytes < 400, "{}", group.entry_bytes);
     assert_eq!(group.machine.publish().databases.get(7).keys, 0);
+}
+
+#[test]
+fn flush_spares_the_slots_that_the_same_command_has_emptied_elsewhere() {
+    let mut group = Group::new();
+    group.multi(DATABASES.map(|database| parse(database, "SET later v"))).unwrap();
+    let emptied = crate::api::slots::database_slots(7);
+    group.run(KeyspaceCommand::Flush(Box::new(crate::kv::FlushQuery { databases: Databases::ALL, emptied })));
+    assert_eq!(DATABASES.map(|database| names(&mut group, database).len()), [0, 1]);
 }
 
 #[test]
@@ -129,7 +138,7 @@ fn watch_notices_a_key_that_was_created_and_flushed_even_after_the_sweep() {
     let absent = group.watch("a");
     let untouched = group.watch("b");
     group.run(set("a", "1"));
-    group.run(KeyspaceCommand::Flush(Databases::ALL));
+    group.run(KeyspaceCommand::flush(Databases::ALL));
     for _ in 0..2 {
         assert!(!group.holds(&absent) && group.holds(&untouched));
         group.clean_up_after(1000);
@@ -141,11 +150,11 @@ fn slots_are_frozen_only_after_the_sweep() {
     let mut group = Group::with_config(Config { step_rows: 5, ..Config::default() });
     group.multi((0..20).map(|number| set(&number.to_string(), "v"))).unwrap();
     group.run(migrate(Step::Begin { id: 1, slots: SlotSet::all(), to: 1 }));
-    group.run(KeyspaceCommand::Flush(Databases::ALL));
+    group.run(KeyspaceCommand::flush(Databases::ALL));
     while !group.machine.publish().control.migrations.has_frozen_slots() {
         group.run(migrate(Step::Freeze(1)));
     }
     assert_eq!(group.machine.publish().counters.keys, 0);
-    let flush = group.submit(&Request::internal(KeyspaceCommand::Flush(Databases::ALL)));
+    let flush = group.submit(&Request::internal(KeyspaceCommand::flush(Databases::ALL)));
     assert!(matches!(flush.stop, Some(Stop::Retry(_))));
 }

@@ -463,7 +463,7 @@ fn watch_detects_a_key_that_was_created_and_deleted() {
 
     let existing = group.watch("other");
     let absent = group.watch("a");
-    group.run(KeyspaceCommand::Flush(Databases::ALL));
+    group.run(KeyspaceCommand::flush(Databases::ALL));
     assert!(!group.holds(&existing) && group.holds(&absent));
     group.run(set("a", "1"));
     group.run(KeyspaceCommand::Clear);

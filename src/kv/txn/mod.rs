@@ -439,7 +439,7 @@ impl<'a> Txn<'a> {
         }
         match self.control().lock_of(split_database(key).0) {
             lock if lock.map(|lock| lock.claim.id) == self.held_lock => Ok(()),
-            Some(lock) => Err(lock.error().into()),
+            Some(lock) => Err(lock.error_for(self.caller).into()),
             None => Err(Error::new(ErrorCode::BadRequest, "the lock does not cover the key").into()),
         }
     }
@@ -612,9 +612,10 @@ impl<'a> Txn<'a> {
         if fits { Ok(()) } else { Err(self.budget.too_much_data()) }
     }
 
-    /// Returns whether `bytes` more can be written. Defers the transaction if that takes a larger budget.
-    pub fn can_write(&self, bytes: u64) -> Result<bool, Failure> {
-        match self.check_written(bytes).and_then(|()| self.check_work(bytes)) {
+    /// Returns whether a value of `bytes` can be written, in rows that take `overhead` more. Defers the transaction if that takes a
+    /// larger budget.
+    pub fn can_write(&self, bytes: u64, overhead: u64) -> Result<bool, Failure> {
+        match self.check_written(bytes + overhead).and_then(|()| self.check_work(bytes)) {
             Err(Failure::NeedsFullBudget) => Err(Failure::NeedsFullBudget),
             result => Ok(result.is_ok()),
         }

@@ -334,7 +334,7 @@ impl Update {
             return Ok(());
         }
         match txn.control().lock_of(self.owner.database().unwrap_or(0)) {
-            Some(lock) => Err(lock.error()),
+            Some(lock) => Err(lock.error_for(txn.caller())),
             None => Ok(()),
         }
     }

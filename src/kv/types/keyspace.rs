@@ -36,8 +36,8 @@ pub enum KeyspaceCommand {
     List(ListQuery),
     /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See [`visible_counts`].
     Count(SlotSet),
-    /// Removes the keys that the group owns of these databases. Replies like `Count`.
-    Flush(Databases),
+    /// Removes the keys that the group owns of some databases. Replies like `Count`, with the keys that there were before.
+    Flush(Box<FlushQuery>),
     /// A flush in `MULTI` or a script. Like `Flush`, but needs all of the databases in one group, and replies `OK`.
     FlushWhole(Databases),
     /// Removes all keys and uploads. Replies like `Count`, with the keys that were removed.
@@ -50,6 +50,23 @@ pub enum KeyspaceCommand {
     /// Replies with [`Reply::Usage`].
     Usage(Box<UsageQuery>),
     Restore(RestoreCommand),
+}
+
+/// The arguments of a flush in one group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FlushQuery {
+    pub databases: Databases,
+    /// The slots whose keys the same command has removed already, perhaps in another group. A database that has one of them
+    /// here is left alone, because a second flush would remove writes that have followed the first.
+    pub emptied: SlotSet,
+}
+
+impl FlushQuery {
+    /// Returns the databases to flush in a group that owns `slots`.
+    pub fn select(&self, slots: &SlotSet) -> impl Iterator<Item = u8> {
+        let emptied = self.emptied.intersection(slots);
+        self.databases.iter().filter(move |database| !emptied.overlaps(&database_slots(*database)))
+    }
 }
 
 /// The arguments of a listing. Keys are in their stored form.
@@ -67,6 +84,12 @@ pub struct ListQuery {
 }
 
 impl KeyspaceCommand {
+    /// Returns the flush of `databases` in one group.
+    #[cfg(feature = "internals")]
+    pub fn flush(databases: Databases) -> KeyspaceCommand {
+        KeyspaceCommand::Flush(Box::new(FlushQuery { databases, emptied: SlotSet::default() }))
+    }
+
     pub(crate) fn is_read(&self) -> bool {
         match self {
             Self::List(_) | Self::Usage(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
@@ -96,7 +119,10 @@ impl KeyspaceCommand {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
-            Self::Flush(databases) | Self::FlushWhole(databases) => {
+            Self::Flush(query) => {
+                query.databases.iter().try_for_each(|database| caller.check_database(Some(database)))
+            }
+            Self::FlushWhole(databases) => {
                 databases.iter().try_for_each(|database| caller.check_database(Some(database)))
             }
             Self::Clear => caller.check_database(None),
@@ -106,7 +132,13 @@ impl KeyspaceCommand {
             Self::List(query) => list(txn, query),
             Self::Usage(query) => query.execute(txn),
             Self::Count(slots) => txn.check_unfrozen(slots).map(|()| counts(txn)),
-            Self::Flush(databases) => flush(txn, *databases).map(|()| counts(txn)),
+            Self::Flush(query) => {
+                let before = counts(txn);
+                if let Some(databases) = Databases::of(query.select(&txn.slots().assigned_slots())) {
+                    flush(txn, databases)?;
+                }
+                Ok(before)
+            }
             Self::FlushWhole(databases) => {
                 for database in databases.iter() {
                     check_whole_database(txn, database, "a flush")?;
@@ -255,7 +287,7 @@ pub(super) fn check_whole_database(txn: &mut Txn<'_>, database: u8, command: &st
 
 fn check_unlocked(txn: &Txn<'_>, databases: Databases) -> Result<(), Error> {
     let lock = txn.control().locks.iter().find(|lock| lock.overlaps(databases));
-    lock.map_or(Ok(()), |lock| Err(lock.error()))
+    lock.map_or(Ok(()), |lock| Err(lock.error_for(txn.caller())))
 }
 
 fn flush(txn: &mut Txn<'_>, databases: Databases) -> Result<(), Failure> {

@@ -11,13 +11,13 @@ mod usage;
 use super::dispatcher::REPLY_MARGIN;
 use super::{Options, Router};
 use crate::access::{Caller, Databases};
-use crate::api::slots::{database_of_prefix, slots_in};
+use crate::api::slots::{database_of_prefix, database_slots, slots_in};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
-    DatabaseCounts, Departure, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome, Page, Reply,
-    Transaction,
+    DatabaseCounts, Departure, FlushQuery, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome,
+    Page, Reply, Transaction,
 };
 use crate::limits::{Reservation, pools};
 use futures_util::{StreamExt as _, stream};
@@ -156,22 +156,59 @@ impl Router {
         scope: &Scope,
         options: Options,
     ) -> Result<()> {
-        let slots = databases.slots();
-        let mut has_progressed = false;
-        let add = |_: &mut (), coverage: &mut Coverage, reply| match reply {
-            Reply::Counts(counts) => {
-                has_progressed |= counts.slots.overlaps(&slots);
-                coverage.add(&counts.slots, counts.departure.clone())
-            }
-            reply => Err(reply.unexpected()),
-        };
-        match self.ask_owners(caller, KeyspaceCommand::Flush(databases), &slots, scope, options, add).await {
-            Ok(_) => Ok(()),
-            Err(error) if has_progressed => {
+        let mut query = FlushQuery { databases, emptied: SlotSet::default() };
+        match self.flush_groups(caller, &mut query, scope, options).await {
+            Err(error) if !query.emptied.is_empty() => {
                 let progress = "some keys were removed, others may remain";
                 Err(Error::partially_applied(progress, &error).hint("repeat the command"))
             }
-            Err(error) => Err(error),
+            result => result,
+        }
+    }
+
+    /// Flushes one group after another, until every slot has been flushed once. Unlike a read, it cannot start over.
+    async fn flush_groups(
+        &self,
+        caller: &Caller,
+        query: &mut FlushQuery,
+        scope: &Scope,
+        options: Options,
+    ) -> Result<()> {
+        let deadline = Instant::now() + options.timeout;
+        let mut remaining = query.databases.slots();
+        let mut departures = Vec::new();
+        loop {
+            for group in self.groups_in(scope, &remaining, &std::mem::take(&mut departures))? {
+                let flush = Transaction::single(KeyspaceCommand::Flush(Box::new(query.clone())));
+                let options = Options { timeout: deadline.remaining(), ..options };
+                let before = match self.execute_on(caller, group, flush, options).await?.0.into_reply() {
+                    Reply::Counts(before) if before.slots.validate().is_ok() => before,
+                    reply => return Err(reply.unexpected()),
+                };
+                for database in Vec::from_iter(query.select(&before.slots)) {
+                    let flushed = before.slots.intersection(&database_slots(database));
+                    remaining = remaining.difference(&flushed);
+                    // Nobody can have seen a flush that has found no key, so that one may be repeated.
+                    if before.databases.get(database).keys > 0 {
+                        query.emptied = query.emptied.union(&flushed);
+                    }
+                }
+                departures.extend(before.departure.clone());
+            }
+            if *scope != Scope::Cluster || remaining.is_empty() {
+                return Ok(());
+            }
+
+            // Slots have migrated between two replies.
+            if self.host.view().slots.ranges().is_empty() {
+                return Err(self.host.no_workers());
+            }
+            if Instant::now() + RETRY_BACKOFF + REPLY_MARGIN >= deadline {
+                return Err(Error::new(ErrorCode::Migrating, "slots kept migrating during the flush")
+                    .hint("retry in a moment"));
+            }
+            self.host.request_route_refresh();
+            tokio::time::sleep(RETRY_BACKOFF).await;
         }
     }
 
@@ -205,7 +242,7 @@ impl Router {
         }
     }
 
-    /// Sends `command` to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
+    /// Sends the read `command` to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
     /// Also returns the maximum lag among the replies.
     async fn ask_owners<T: Default>(
         &self,
@@ -218,8 +255,6 @@ impl Router {
     ) -> Result<(T, Option<u64>)> {
         let concurrency = match command {
             KeyspaceCommand::Count(_) => usize::MAX,
-            // After an error, no request may be left whose outcome is not known.
-            KeyspaceCommand::Flush(_) => 1,
             _ => CONCURRENT_PAGES,
         };
         let deadline = Instant::now() + options.timeout;
