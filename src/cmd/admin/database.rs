@@ -379,7 +379,7 @@ fn describe_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Vec
             }
             (Eviction::Volatile, 0) => format!("at {limit}, any key with a TTL may be deleted"),
             (Eviction::Volatile, _) => {
-                format!("{} of keys with a TTL will be deleted now", text::format_bytes(excess))
+                format!("up to {} of keys with a TTL will be deleted now; if there are fewer, writes will fail with OOM", text::format_bytes(excess))
             }
             (Eviction::Off, 0) => format!("at {limit}, writes will fail with OOM"),
             (Eviction::Off, _) => {

@@ -283,6 +283,23 @@ fn refused_transaction_does_not_break_a_later_watch() {
 }
 
 #[test]
+fn volatile_cache_refuses_what_it_cannot_make_room_for() {
+    let mut group = Group::new();
+    let volatile =
+        |revision, bytes| DatabasePolicy { evict: Eviction::Volatile, ..limit(revision, bytes, true) };
+    group.set_policy(volatile(1, 250));
+    assert_eq!(group.attempt("SET ttl 1 EX 100"), Ok(()));
+    assert_eq!(group.attempt("MSET a # b # c #"), Err(ErrorCode::DatabaseFull));
+    assert_eq!(group.attempt("DEL ttl;MSET a # b #"), Ok(()));
+    assert_eq!(group.attempt("SET c #"), Ok(()));
+
+    // The TTL of a lock is no reason to wait for an eviction, or to grant the lock and evict it.
+    assert_eq!(group.attempt("SET lock 1 NX EX 30"), Err(ErrorCode::DatabaseFull));
+    group.set_policy(volatile(2, 150));
+    assert_eq!(group.attempt("SET lock 1 NX EX 30"), Err(ErrorCode::DatabaseFull));
+}
+
+#[test]
 fn holes_and_content_types_count_towards_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 200, false));

@@ -5,8 +5,8 @@
 //! `denyoom` are refused, and the others share a small headroom.
 
 use super::Txn;
-use crate::api::DatabasePolicy;
 use crate::api::slots::split_database;
+use crate::api::{DatabasePolicy, Eviction};
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount, first_slot};
@@ -131,12 +131,15 @@ impl Txn<'_> {
                 continue;
             }
 
+            // A write cannot make room with a key of its own. Nor may it bring more than the limit that could never be evicted.
             let overshoot = state.overshoot(count);
+            let is_too_large = state.policy.evict == Eviction::Volatile
+                && change.key_bytes() > state.limit().try_into().unwrap_or(i64::MAX);
             if is_exempt() {
                 self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
             } else if upload_bytes > state.limit() {
                 return Err(self.database_full(database, "the value alone", "store a smaller one"));
-            } else if !state.evicts(count) {
+            } else if !state.evicts(count - change) || is_too_large {
                 self.check_growth_beyond_limit(database, change, upload_bytes, shortages)?;
             } else if self.has_written_more_than(database, state.limit())? {
                 return Err(self.database_full(database, "the value alone", "store a smaller one"));
