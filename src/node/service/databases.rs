@@ -190,7 +190,15 @@ pub(super) async fn serve(
             return json(&master.topology().save_databases());
         }
         DatabaseRequest::Await(database) => find(&topology, &database)?,
-        DatabaseRequest::Create(database) => create(node, &admin, database, deadline).await?,
+        DatabaseRequest::Create(database) => {
+            let is_sub_database = split_sub_database(&database.name).is_some();
+            let number = create(node, &admin, database, deadline).await?;
+            // The application may be subscribed already, and must get the events of its first write there.
+            if is_sub_database {
+                node.push.spread_settings(master.topology().version()).await;
+            }
+            number
+        }
         DatabaseRequest::Set(database, change) => {
             let number = find(&topology, &database)?;
             let command = DatabaseCommand::Set { number, change: change.clone() };
@@ -216,6 +224,7 @@ pub(super) async fn serve(
             let number = find(&topology, &database)?;
             check_name(&name)?;
             if !topology.tokens_of(number).any(|token| token.name == name) {
+                let database = topology.settings_of(number).name.unwrap_or(database);
                 return Err(Error::new(
                     ErrorCode::NotFound,
                     format!("database {database} has no token named {name}"),

@@ -113,7 +113,9 @@ impl Client {
         };
         let reads = commands.into_iter().filter(|(spec, command)| is_tracked && spec.is_cacheable(command));
         let keys = reads.flat_map(|(_, command)| command.keys());
-        let keys: Vec<Key> = keys.filter(|key| tracker.caller().check_key(key).is_ok()).cloned().collect();
+        // The token may have got another sub-database since the tracking began.
+        let caller = self.session.caller.as_ref().unwrap_or(tracker.caller());
+        let keys: Vec<Key> = keys.filter(|key| caller.check_key(key).is_ok()).cloned().collect();
         tracker.expect(&keys);
         self.check_versions(VersionCheck { keys, follows_write: false });
     }

@@ -51,6 +51,57 @@ fn each_number_has_its_own_keys_and_policy() {
 }
 
 #[test]
+fn connections_that_are_older_than_a_number_get_its_invalidations_and_events() {
+    let cluster = Cluster::start();
+    let node = &cluster.server;
+    let shop = Token::issue(&cluster, "create shop");
+    let mut writer = shop.listen(node, "CONFIG SET notify-keyspace-events E$");
+    let mut events = shop.listen(node, "PSUBSCRIBE __keyevent@*");
+    let mut invalidations = shop.listen(node, "PING");
+    let id = invalidations.query("CLIENT ID").unwrap().text();
+    invalidations.query("SUBSCRIBE __redis__:invalidate").unwrap();
+    let mut reader = shop.listen(node, &format!("CLIENT TRACKING ON REDIRECT {id}"));
+
+    run(&cluster, "database create shop/1");
+    writer.pipeline(&["SELECT 1", "SET page 1"]);
+    assert_eq!(events.read().unwrap().text(), "pmessage __keyevent@* __keyevent@1__:set page");
+    assert_eq!(ask(&mut reader, &["SELECT 1", "GET page"]), "OK 1");
+    writer.query("SET page 2").unwrap();
+    assert_contains(&invalidations.read().unwrap().text(), &["__redis__:invalidate"]);
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn flush_of_everything_happens_once_while_another_database_moves() {
+    let cluster = Cluster::start();
+    let node = &cluster.server;
+    let _groups = ["b", "c"].map(|group| cluster.env.join(node, &["--group", group]));
+    let mut application = Token::issue(&cluster, "create shop --group b").listen(node, "PING");
+    run(&cluster, "database create mover");
+    let mut admin = Redis::connect(node.port).unwrap();
+    std::thread::scope(|scope| {
+        let moves = scope.spawn(|| {
+            for group in ["b", "c", "b", "c", "b", "c"] {
+                run(&cluster, &format!("database set mover --group {group}"));
+            }
+        });
+        while !moves.is_finished() {
+            application.query("INCR n").unwrap();
+            let resets = std::thread::scope(|scope| {
+                let flush = scope.spawn(|| admin.query("FLUSHALL").unwrap());
+                let mut resets = 0;
+                while !flush.is_finished() {
+                    resets += usize::from(application.query("INCR n").unwrap().text() == "1");
+                }
+                assert_eq!(flush.join().unwrap(), Value::ok());
+                resets
+            });
+            assert!(resets <= 1, "one flush has reset the counter {resets} times");
+        }
+    });
+}
+
+#[test]
 #[ignore = "make test-all"]
 fn numbers_and_notifications_move_together() {
     let cluster = Cluster::start();
