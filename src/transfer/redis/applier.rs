@@ -54,7 +54,7 @@ pub struct Position {
 }
 
 impl Progress {
-    fn encode(&self) -> Blob {
+    pub fn encode(&self) -> Blob {
         serde_json::to_vec(self).expect("JSON can represent the progress").into()
     }
 

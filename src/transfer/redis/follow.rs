@@ -16,6 +16,7 @@ use crate::encoding::text::{format_bytes, pluralize};
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::destination::Contents;
 use crate::transfer::lock;
+use crate::transfer::lock::HeldLock;
 use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::Selection;
 use std::fs::File;
@@ -42,7 +43,14 @@ pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
 
 /// Returns when the import has been cut over. It continues an earlier import unless it is to `start_over`.
 pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_over: bool) -> Result<()> {
-    let databases = databases_to_lock(client, source, &import.selection)?;
+    let mut databases = databases_to_lock(client, source, &import.selection)?;
+    if start_over {
+        let wanted = wanted_databases(source, &import.selection)?;
+        if !wanted.iter().all(|database| databases.contains(database)) {
+            discard_copy(client, databases)?;
+            databases = wanted;
+        }
+    }
     let import = Import {
         selection: Selection {
             with_expired: true,
@@ -82,27 +90,45 @@ pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_o
     }
 }
 
+/// Returns the databases that an earlier import of `selection` has locked, or else the [wanted](wanted_databases) ones. A lock
+/// cannot grow, even if the source has begun to use another database.
+fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
+    if selection.database.is_none() {
+        let needed: Vec<u8> =
+            selection.into.map_or_else(|| (0..REDIS_DATABASES).collect(), |parent| vec![parent]);
+        for lock in lock::describe(client, Databases::only(needed[0]))?.held {
+            if needed.iter().all(|database| lock.databases.contains(*database)) {
+                return Ok(lock.databases);
+            }
+        }
+    }
+    wanted_databases(source, selection)
+}
+
 /// Returns the selected databases, or else those that every Redis has and those in which the source has keys. The others
 /// belong to other applications.
-fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
-    if selection.database.is_some() {
+fn wanted_databases(source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
+    if selection.database.is_some() || selection.into.is_some() {
         return Ok(selection.targets());
-    }
-    if let Some(parent) = selection.into {
-        // A lock cannot grow, even if a sub-database has been added since.
-        let mut held =
-            lock::describe(client, Databases::only(parent))?.held.into_iter().map(|lock| lock.databases);
-        return Ok(held.find(|locked| locked.contains(parent)).unwrap_or(selection.targets()));
-    }
-    let mut held = lock::describe(client, Databases::only(0))?.held.into_iter().map(|lock| lock.databases);
-    if let Some(earlier) = held.find(|locked| (0..REDIS_DATABASES).all(|database| locked.contains(database)))
-    {
-        return Ok(earlier);
     }
     let keyspace = source.connect()?.info("keyspace").unwrap_or_default();
     let used =
         keyspace.keys().filter_map(|name| selection.target(name.strip_prefix("db")?.parse().ok()?)?.ok());
     Ok(Databases::of((0..REDIS_DATABASES).chain(used)).expect("the range is not empty"))
+}
+
+/// Removes the lock of an earlier import on `databases`, with the keys that it has copied.
+fn discard_copy(client: &Client, databases: Databases) -> Result<()> {
+    let Some(earlier) = Applier::find_lock(client, databases)? else { return Ok(()) };
+    let held = HeldLock::acquire(
+        client,
+        databases,
+        &earlier.purpose,
+        Some(&earlier.claim),
+        Progress::Emptying.encode(),
+    )?;
+    held.empty(databases)?;
+    lock::release(client, &held.lock, None)
 }
 
 /// Locks the databases. Returns the link on which an earlier import continues, if there is one.
