@@ -302,7 +302,9 @@ impl Args {
 
         saved.settings.retain(|number, _| options.numbering.number(*number).is_some());
         let mut new_database = None;
-        if let Some(text) = self.into_db.as_deref() {
+        let moved =
+            self.db.as_deref().filter(|name| has_other_numbers(client, name, &options, &saved, cluster));
+        if let Some(text) = self.into_db.as_deref().or(moved) {
             match client.find_database(text) {
                 Err(_) if check_database_name(text).is_ok() => new_database = Some(text),
                 number => options.into_databases = Some(family(client, number?)),
@@ -424,4 +426,22 @@ fn dry_run_summary(restored: &Restored, options: &RestoreOptions<'_>) -> String 
     line.extend((expired > 0).then(|| format!("; {expired} of them expired")));
     line.extend(options.if_absent.then_some("; did not check which keys exist"));
     line
+}
+
+/// Returns whether the database `name` of this cluster's backup has lost a number since, which another application may have by now.
+fn has_other_numbers(
+    client: &Client,
+    name: &str,
+    options: &RestoreOptions<'_>,
+    saved: &SavedDatabases,
+    cluster: Option<&str>,
+) -> bool {
+    let view = client.cached_view();
+    if name.parse::<u8>().is_ok() || cluster != Some(&view.cluster) {
+        return false;
+    }
+    options.numbering.databases().iter().any(|number| {
+        let generation = view.databases.get(&number).map(|settings| settings.policy.generation);
+        generation != Some(saved.of(number).policy.generation)
+    })
 }

@@ -329,6 +329,11 @@ fn create_database(client: &Client, name: &str) -> Result<u8> {
     };
     client.cluster()?;
     output::eprint_line(format!("created database {name}; `catstore database drop {name}` removes it"));
+    if split_sub_database(name).is_none() {
+        output::eprint_line(format!(
+            "it has no limit and no token yet; `catstore database token {name} --name app` prints a URL for it"
+        ));
+    }
     Ok(number)
 }
 
