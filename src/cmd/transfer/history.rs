@@ -139,18 +139,26 @@ impl Args {
         }
 
         let Some(Peak { database, window: peak, has_changes, deletions }) = chart.peak() else {
-            return out
-                + "no changes or deletions stand out; try --key KEY, --prefix PREFIX or --from '1d ago'\n";
+            if chart.flushes.is_empty() {
+                out +=
+                    "no changes or deletions stand out; try --key KEY, --prefix PREFIX or --from '1d ago'\n";
+            }
+            return out;
         };
         // The line of a flush is exact, whereas a period would also revert the writes around it.
-        if chart.flushes.iter().any(|flush| flush.database == database && peak.contains(&flush.time)) {
-            return out;
+        if chart
+            .flushes
+            .iter()
+            .any(|flush| flush.database == database && peak.contains(&flush.time) && !flush.is_undone)
+        {
+            return out
+                + &format!("for other mistakes: {}\n", self.command("history", &label(database), &peak));
         }
         let database = label(database);
         let prefix = if self.prefix().is_empty() {
             String::new()
         } else {
-            format!(" --prefix {}", quote(self.prefix()))
+            format!(" --prefix={}", quote(self.prefix()))
         };
         out += &format!("changes or deletions stand out from {}\n", format_window(&peak));
         // The first and the last writes of a burst may be too few for their rows to stand out.
@@ -169,6 +177,9 @@ impl Args {
         }
         if has_changes {
             out += &format!("to undo all writes: {}{prefix}\n", self.command("undo", &database, &peak));
+            if prefix.is_empty() {
+                out += "that reverts good writes too; to find only the bad ones, look closer with --prefix PREFIX\n";
+            }
         }
         out
     }
@@ -177,19 +188,20 @@ impl Args {
     fn render_flush(&self, flush: &FlushRecord, label: &str, precedes_restore: bool) -> String {
         let time = format_time(flush.time);
         let keys = text::pluralize(flush.keys, "key");
-        let restore = format!("{} --at {time} --db {}", self.command_line("restore"), flush.database);
+        let restore = format!("{} --at {time} --db", self.command_line("restore"));
         if let Some(name) = &flush.dropped_name {
             return format!(
-                "{time}: a drop removed {keys} of database {name}\n  to get them back: {restore} --into-db {name}\n"
+                "{time}: a drop removed {keys} of database {name}\n  to get them back: {restore} {name} --into-db {name}\n"
             );
         }
         let note = if self.prefix().is_empty() { "" } else { "; they are not counted above" };
         let command = if precedes_restore {
-            format!("{restore} --if-absent")
+            format!("{restore} {} --if-absent", flush.database)
         } else {
             format!("{} --flush {}", self.command_line("undo"), format_id(flush.id))
         };
-        format!("{time}: a flush removed {keys} of database {label}{note}\n  to revert it: {command}\n")
+        let purpose = if flush.is_undone { "an undo has followed; to repeat it" } else { "to revert it" };
+        format!("{time}: a flush removed {keys} of database {label}{note}\n  {purpose}: {command}\n")
     }
 
     fn render_key(&self, history: &KeyHistory, name: &[u8], database: &str) -> String {
@@ -233,7 +245,7 @@ impl Args {
                 &(time.saturating_sub(SURROUNDINGS_MS)..time + SURROUNDINGS_MS),
             );
             let undo = self.command("undo", database, &(time..time + 1));
-            out += &format!("\nto undo the last write:    {undo} --key {}\n", quote(name));
+            out += &format!("\nto undo the last write:    {undo} --key={}\n", quote(name));
             out += &format!("to see the others near it: {around}\n");
         }
         out

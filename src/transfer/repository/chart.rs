@@ -92,6 +92,8 @@ pub struct FlushRecord {
     pub keys: u64,
     /// What the database was called, if this is its drop.
     pub dropped_name: Option<String>,
+    /// Whether an undo of this flush has written something.
+    pub is_undone: bool,
 }
 
 #[derive(Debug)]
@@ -198,6 +200,11 @@ impl Chart {
 
     fn add_write(&mut self, event: KeyEvent<'_>) {
         let (database, name) = split_database(event.key);
+        if let Some(undo) = event.undo {
+            for flush in &mut self.flushes {
+                flush.is_undone |= flush.database == database && flush.time == undo.since;
+            }
+        }
         let Some(rest) = name.strip_prefix(&self.prefix[..]) else { return };
         let mut counts = Counts::default();
         match event.effect {
@@ -238,7 +245,8 @@ impl Chart {
             let is_drop = flush.cause == FlushCause::Drop;
             for (database, keys) in flush.counts {
                 if self.prefix.is_empty() && !is_drop {
-                    self.buckets[position].add(database, Counts { deleted: keys, ..Counts::default() });
+                    // A flush has a line of its own, and must not hide another mistake behind its peak.
+                    self.buckets[position].counts.deleted += keys;
                 }
                 let id = make_id(time, database, flush.version);
                 self.list_flush(FlushRecord {
@@ -247,6 +255,7 @@ impl Chart {
                     database,
                     keys,
                     dropped_name: is_drop.then(|| database.to_string()),
+                    is_undone: false,
                 });
             }
         }
@@ -301,7 +310,8 @@ impl Chart {
             .map(|bucket| bucket.databases.get(&database).copied().unwrap_or_default())
             .collect();
         let deletions: Vec<u64> = counts.iter().map(|counts| counts.deleted).collect();
-        let changed = deviations(&counts.iter().map(|counts| counts.changed).collect::<Vec<_>>());
+        let changes: Vec<u64> = counts.iter().map(|counts| counts.changed).collect();
+        let changed = deviations(&changes);
         let deleted = deviations(&deletions);
         let scores: Vec<f64> =
             changed.iter().zip(&deleted).map(|(changed, deleted)| changed.max(*deleted)).collect();
@@ -310,8 +320,12 @@ impl Chart {
         if is_ordinary(highest) {
             return None;
         }
-        let first = scores[..top].iter().rposition(is_ordinary).map_or(0, |position| position + 1);
-        let end = scores[top..].iter().position(is_ordinary).map_or(scores.len(), |position| top + position);
+        // The first and the last changes of a burst may be few. Where there are usually none, any belongs to it.
+        let is_quiet = median(&changes) == 0.0 && !is_ordinary(&changed[top]);
+        let is_outside =
+            |position: &usize| is_ordinary(&scores[*position]) && !(is_quiet && changes[*position] > 0);
+        let first = (0..top).rfind(is_outside).map_or(0, |position| position + 1);
+        let end = (top..scores.len()).find(is_outside).unwrap_or(scores.len());
         let window = self.buckets[first].window.start..self.buckets[end - 1].window.end;
         let has_deletions = !deleted[first..end].iter().all(is_ordinary);
         let usual_per_ms = median(&deletions) / self.step_ms as f64;
