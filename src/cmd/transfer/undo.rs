@@ -27,6 +27,9 @@ use std::path::PathBuf;
 const PREVIEWED_GROUPS: usize = 15;
 
 const CAUTION: &str = "Undo reverts every selected write, good ones too, key by key. It can split a transaction, a RENAME or a job.\n";
+/// The deletion of an absent key is not a write, so the log has no trace of it.
+const RESTORE_CAUTION: &str = "A key also returns if the application has tried to delete it while it was missing, for example after a \
+                               logout or a finished job.\n";
 const KINDS: [(&str, Kind); 3] =
     [("created", Kind::Created), ("changed", Kind::Changed), ("deleted", Kind::Deleted)];
 
@@ -125,6 +128,9 @@ impl Args {
         if matches!(window, Window::Period { .. } | Window::Run(_)) {
             text += CAUTION;
         }
+        if preview.restored > 0 {
+            text += RESTORE_CAUTION;
+        }
         if let Some(warning) = check_size(&client, selection.database, &preview).map_err(unchanged)? {
             text += &format!("warning: {warning}\n");
         }
@@ -152,7 +158,14 @@ impl Args {
             report.deleted,
             format_rest(&report)
         );
-        let advice = omissions + &self.offer_merge(&report, &database);
+        let mut advice = omissions + &self.offer_merge(&report, &database);
+        match &preview.queue {
+            Some((queue, _)) => {
+                advice +=
+                    &format!("{queue} may be a queue whose jobs are still missing; see the commands above\n")
+            }
+            None => advice += &self.advise_on_queue(&report, &database, window),
+        }
         self.finish(&text, &report, &advice, (report.written_keys() > 0).then_some(tag.id))
     }
 
@@ -269,7 +282,8 @@ impl Args {
              and start a second worker on the URL that the first command prints:\n  \
              catstore database create {copy}{}\n  \
              {} --at {} --db {database} --into-db {copy}\n\
-             Do that instead of this undo, because doing both can run jobs twice.\n",
+             Do that instead of this undo, which can mix up old and new jobs, and run some twice. For keys that are not part\n\
+             of the queue, such as sessions, repeat this undo with --prefix PREFIX.\n",
             self.client.as_options(),
             self.command_line("restore"),
             format_time(deleted_at.unwrap_or(window.start()))
@@ -329,16 +343,23 @@ fn format_preview(report: &Report) -> String {
         report.deleted,
         format_rest(report)
     );
-    for example in &report.examples {
-        let verb = match example.effect {
+    let mut groups = Vec::from_iter(&report.write_groups);
+    groups.sort_by_key(|group| (rank(group.key_type), group.effect));
+    for group in groups.iter().take(PREVIEWED_GROUPS) {
+        let verb = match group.effect {
             Effect::Restore => "restore",
             Effect::Revert => "revert",
             Effect::Delete => "delete",
         };
-        text += &format!("  {verb} {} ({})\n", example.key, example.detail);
+        text += &format!("  {verb} {} ({})", group.key, group.detail);
+        if group.keys > 1 {
+            text += &format!(" and {} more like {}*", group.keys - 1, group.prefix);
+        }
+        text.push('\n');
     }
-    if report.written_keys() > report.examples.len() as u64 {
-        text += "  ...\n";
+    let unlisted: u64 = groups.iter().skip(PREVIEWED_GROUPS).map(|group| group.keys).sum();
+    if unlisted > 0 {
+        text += &format!("  and {unlisted} more; narrow the list with --prefix\n");
     }
     text
 }
@@ -352,14 +373,19 @@ fn format_rest(report: &Report) -> String {
     format!("{text}, {}", pluralize(report.conflicts, "conflict"))
 }
 
-/// Shows up to `limit` groups. Collections come first, because one of them can hold more than many strings.
-fn format_conflicts(report: &Report, limit: usize) -> String {
-    let mut groups: Vec<&ConflictGroup> = report.conflict_groups.iter().collect();
-    groups.sort_by_key(|group| match group.key_type {
+/// Orders a list of groups. Collections come first, because one of them can hold more than many strings.
+fn rank(key_type: KeyType) -> u8 {
+    match key_type {
         KeyType::List | KeyType::Stream => 0,
         KeyType::Hash | KeyType::Set | KeyType::SortedSet => 1,
         KeyType::String => 2,
-    });
+    }
+}
+
+/// Shows up to `limit` groups.
+fn format_conflicts(report: &Report, limit: usize) -> String {
+    let mut groups: Vec<&ConflictGroup> = report.conflict_groups.iter().collect();
+    groups.sort_by_key(|group| rank(group.key_type));
     let mut text: String = groups.iter().take(limit).map(|group| format_group(group)).collect();
     let unlisted: u64 = groups.iter().skip(limit).map(|group| group.keys).sum();
     if unlisted > 0 {

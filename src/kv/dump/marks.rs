@@ -51,6 +51,8 @@ pub struct Since {
     pub is_deleted: bool,
     /// Whether an undo of this window has put all of it back, and a client has written it afterwards.
     pub is_repaired: bool,
+    /// Like `is_repaired`, but that undo has only added the elements of a deleted collection to its successor.
+    pub is_merged: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
@@ -71,8 +73,35 @@ struct Mark {
     /// The versions of the last writes since the window, by a client and by an undo.
     client_version: u64,
     undo_version: u64,
-    /// Whether that undo has put the whole key back as it was at the start of the window, or earlier.
-    is_put_back: bool,
+    /// What that undo has done for this window.
+    repair: Repair,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+enum Repair {
+    #[default]
+    None,
+    /// It has put the whole key back, as this undo would.
+    PutBack,
+    Merged,
+}
+
+impl Repair {
+    /// Returns what `event`, a write of the undo `earlier`, has done for the undo `own`.
+    fn of(event: KeyEvent<'_>, earlier: UndoTag, own: UndoTag) -> Repair {
+        // A key that has returned to just before its deletion still has the other damage of the period.
+        let is_same_goal = earlier.since <= own.since && (own.is_of_deletions || !earlier.is_of_deletions);
+        if !is_same_goal || event.is_partial {
+            return Repair::None;
+        }
+        match event.effect {
+            Effect::Created | Effect::Replaced => Repair::PutBack,
+            Effect::Changed if event.key_type == KeyType::String => Repair::PutBack,
+            // A deadline comes before the elements of its key, which an interrupted undo may not have reached.
+            Effect::Changed if !event.may_set_deadline => Repair::Merged,
+            _ => Repair::None,
+        }
+    }
 }
 
 impl Mark {
@@ -83,19 +112,17 @@ impl Mark {
         }
     }
 
-    /// Adds an event after a window that begins at `start`.
-    fn add_later(&mut self, event: KeyEvent<'_>, start: u64) {
+    /// Adds an event after the window of the undo `own`.
+    fn add_later(&mut self, event: KeyEvent<'_>, own: UndoTag) {
         self.follow(event);
         let is_new_key = matches!(event.effect, Effect::Created | Effect::Replaced);
         let is_changed = event.effect == Effect::Changed;
         self.since.is_written |= event.effect.is_requested();
         self.since.has_new_deadline |= is_new_key || is_changed && event.may_set_deadline;
         if let Some(undo) = event.undo {
-            // A deadline comes before the elements of its key, which an interrupted undo may not have reached.
-            let is_whole = !event.is_partial && (is_new_key || is_changed && !event.may_set_deadline);
             if event.version > self.undo_version {
                 self.undo_version = event.version;
-                self.is_put_back = is_whole && undo.since <= start;
+                self.repair = Repair::of(event, undo, own);
             }
             return;
         }
@@ -135,8 +162,8 @@ impl Flushes {
 /// All events of the window must be added before any later one. Methods fail only if the temporary files do.
 pub struct Marks {
     rows: ScratchState,
-    /// When the window begins, in Unix milliseconds.
-    start: u64,
+    /// Describes the window. Its ID is not used.
+    own: UndoTag,
     /// A hash of the key and the name of each element that an undo of this window has written.
     undone_elements: HashSet<u128>,
     flushes: Flushes,
@@ -146,11 +173,11 @@ pub struct Marks {
 }
 
 impl Marks {
-    pub fn new(dir: &Path, start: u64) -> Result<Marks> {
+    pub fn new(dir: &Path, own: UndoTag) -> Result<Marks> {
         let rows = ScratchState::create(dir)?;
         Ok(Marks {
             rows,
-            start,
+            own,
             undone_elements: HashSet::new(),
             flushes: Flushes::new(),
             later_flushes: Flushes::new(),
@@ -284,7 +311,7 @@ impl Marks {
         if !mark.is_changed || event.version <= mark.version {
             return Ok(());
         }
-        mark.add_later(event, self.start);
+        mark.add_later(event, self.own);
         self.put(event.key, mark)
     }
 
@@ -294,7 +321,7 @@ impl Marks {
 
     /// Notes that `undo` has written an element. An undo of a later window may have reverted one of this window.
     pub fn add_undone_element(&mut self, undo: UndoTag, key: &[u8], name: &[u8]) {
-        if undo.since <= self.start {
+        if undo.since <= self.own.since {
             self.undone_elements.insert(element_hash(key, name));
         } else {
             self.undone_elements.remove(&element_hash(key, name));
@@ -309,7 +336,10 @@ impl Marks {
     pub fn since(&self, key: &[u8]) -> Result<Since> {
         let mark = self.get(key)?.unwrap_or_default();
         let mut since = mark.since;
-        since.is_repaired = mark.is_put_back && mark.client_version > mark.undo_version;
+        if mark.client_version > mark.undo_version {
+            since.is_repaired = mark.repair == Repair::PutBack;
+            since.is_merged = mark.repair == Repair::Merged;
+        }
 
         // A flush does not name its keys.
         let flush = self.later_flushes.last(slot(key));

@@ -96,6 +96,8 @@ pub struct UndoTag {
     pub id: u64,
     /// The start of the window that it reverts, in Unix milliseconds.
     pub since: u64,
+    /// Whether it returns keys to just before their deletion, rather than to the start of the window.
+    pub is_of_deletions: bool,
 }
 
 /// An effect other than a row change.

@@ -19,7 +19,7 @@ fn guarded_write(guard: &Guard) -> Transaction {
     Transaction::atomic([
         require.into(),
         set("other", "1"),
-        UndoCommand::Tag(entry::UndoTag { id: 7, since: 0 }).into(),
+        UndoCommand::Tag(entry::UndoTag { id: 7, since: 0, is_of_deletions: false }).into(),
     ])
 }
 

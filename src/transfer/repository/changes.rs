@@ -58,6 +58,15 @@ impl Window {
             Window::Flush(id) | Window::Run(id) => id >> ID_TIME_SHIFT,
         }
     }
+
+    /// Returns the tag of the undo `id` that reverts this window.
+    fn tag(self, id: u64) -> UndoTag {
+        let is_of_deletions = match self {
+            Window::Deletions { .. } | Window::Flush(_) => true,
+            Window::Period { .. } | Window::Run(_) => false,
+        };
+        UndoTag { id, since: self.start(), is_of_deletions }
+    }
 }
 
 pub(super) fn make_id(time: u64, database: u8, rest: u64) -> u64 {
@@ -155,7 +164,7 @@ pub fn for_each_change<'a>(
         omissions: Omissions::default(),
         own_run: None,
         generation: saved.generations.get(&selection.database).copied().unwrap_or(0),
-        marks: Marks::new(reader.scratch, start).map_err(scratch_error)?,
+        marks: Marks::new(reader.scratch, window.tag(0)).map_err(scratch_error)?,
         archived_until: period.end,
         owners: BTreeSet::new(),
         cursors: BTreeMap::new(),
@@ -386,6 +395,8 @@ impl Search<'_> {
     /// Returns whether the flush with this ID exists.
     fn visit_flush(&mut self, id: u64, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<bool> {
         let Search { reader, catalog, selection, slots, .. } = *self;
+        // The flushes of two groups can have the same ID.
+        let mut exists = false;
         for stretch in reader.stretches(catalog, period, slots)? {
             let mut found = None;
             reader.read_events(&stretch, &mut |_, event| {
@@ -398,10 +409,11 @@ impl Search<'_> {
                 Ok(())
             })?;
             if found.is_some() {
-                return self.replay_deletions(&stretch, found, visit).map(|()| true);
+                self.replay_deletions(&stretch, found, visit)?;
+                exists = true;
             }
         }
-        Ok(false)
+        Ok(exists)
     }
 
     /// Visits the state before each deletion in `stretch`, or only that before the flush with this version.
@@ -587,6 +599,11 @@ impl Later<'_> {
         Ok(since)
     }
 
+    /// Returns whether some writes since the window are unknown.
+    pub fn has_gap(&self) -> bool {
+        self.has_gap
+    }
+
     /// Returns whether an earlier undo of this window has written the element `name` of `key`.
     pub fn is_undone(&self, key: &[u8], name: &[u8]) -> bool {
         self.marks.is_undone(key, name)
@@ -596,7 +613,7 @@ impl Later<'_> {
     pub fn begin_run(&mut self) -> Result<UndoTag> {
         let id = make_id(self.archived_until, self.selection.database, random_u64()?);
         self.own_run = Some(id);
-        Ok(UndoTag { id, since: self.window.start() })
+        Ok(self.window.tag(id))
     }
 
     /// Reads the writes that the cluster has acknowledged since the last call.
@@ -652,8 +669,8 @@ impl Later<'_> {
     fn note_gap(&mut self) {
         if !std::mem::replace(&mut self.has_gap, true) {
             (self.reader.report)(
-                "warning: some writes after the window are not archived, so absent keys count as conflicts; \
-                 `catstore restore --if-absent` brings them back regardless",
+                "warning: some writes after the window are not archived, so absent keys and keys that were written since count as conflicts; \
+                 `catstore restore --if-absent` brings absent keys back regardless",
             );
         }
     }

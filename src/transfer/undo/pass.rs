@@ -17,6 +17,7 @@ use crate::transfer::conditional::{Action, Write, WriteOutcome, Writer, read_ele
 use crate::transfer::repository::changes::{Later, Omissions, Window};
 use crate::transfer::repository::window::{Reader, Selection};
 use indicatif::ProgressBar;
+use std::collections::BTreeMap;
 
 /// These bound the memory of a batch, and the time between its reads and its writes.
 const BATCH_BYTES: u64 = 4 << 20;
@@ -104,6 +105,8 @@ struct Task {
     since: Since,
     /// Whether the condition of a write has failed in this attempt.
     is_outdated: bool,
+    /// Whether a client has replaced the key while its elements were being reverted.
+    is_replaced: bool,
 }
 
 /// What to report about a write.
@@ -163,7 +166,12 @@ impl Pass<'_, '_, '_> {
             open.retain(|task| self.tasks[*task].is_outdated);
         }
         for (change, mut task) in batch.iter().zip(self.tasks.drain(..)) {
-            if task.is_outdated {
+            if task.is_replaced && task.report.write.is_some() {
+                task.report.conflict = None;
+                task.report.conflicts = 0;
+                task.report
+                    .add_conflict(None, "replaced during the undo, and may have got some earlier elements");
+            } else if task.is_outdated {
                 task.report.add_conflict(None, "keeps changing");
             }
             self.report.add(&change.key, task.report);
@@ -194,6 +202,13 @@ impl Pass<'_, '_, '_> {
         for (position, &index) in open.iter().enumerate() {
             let task = &mut self.tasks[index];
             task.since = self.later.since(&batch[index].key)?;
+            // Without the log, only its version shows that a key has not been replaced.
+            if self.later.has_gap() {
+                let version = batch[index].after.as_ref().map(|after| after.state.version);
+                task.since.is_recreated |= states[position].is_some_and(|now| Some(now.version) != version);
+            }
+            // A merge repairs a deletion, but not what has spoiled the successor.
+            task.since.is_repaired |= task.since.is_merged && batch[index].after.is_none();
             task.is_outdated = task.since.is_written && positions.binary_search(&position).is_err();
             // The conflicts of an earlier attempt are found again.
             task.report.conflict = None;
@@ -211,7 +226,7 @@ impl Pass<'_, '_, '_> {
         let mut merges = Vec::new();
         for (&task, now) in open.iter().zip(states) {
             let change = &batch[task];
-            let Task { since, is_outdated, ref mut report } = self.tasks[task];
+            let Task { since, is_outdated, ref mut report, .. } = self.tasks[task];
             report.is_repaired = since.is_repaired;
             if is_outdated || since.is_repaired {
                 continue;
@@ -244,10 +259,30 @@ impl Pass<'_, '_, '_> {
         for task in merges {
             self.merge(task, &batch[task])?;
         }
-        for (task, key_type) in collections {
+        for &(task, key_type) in &collections {
             self.queue_elements(task, &batch[task], key_type)?;
         }
-        self.revert_elements()
+        self.revert_elements()?;
+        self.find_replaced(collections.iter().map(|(task, _)| (*task, &batch[*task].key[..])))
+    }
+
+    /// Marks those of `keys` as outdated that a client has replaced since they were observed. The guard of an element cannot
+    /// tell a collection from its successor.
+    fn find_replaced<'k>(&mut self, keys: impl Iterator<Item = (usize, &'k [u8])>) -> Result<()> {
+        let keys = BTreeMap::from_iter(keys);
+        if self.writer.is_none() || keys.is_empty() {
+            return Ok(());
+        }
+        self.later.catch_up()?;
+        for (index, key) in keys {
+            let task = &mut self.tasks[index];
+            let since = self.later.since(key)?;
+            if since.is_recreated && !task.since.is_recreated || since.is_deleted && !task.since.is_deleted {
+                task.is_outdated = true;
+                task.is_replaced = true;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the decision about the deadline of a key, if its elements are to be decided one by one.
@@ -419,15 +454,21 @@ impl Pass<'_, '_, '_> {
         let names: Vec<_> =
             elements.iter().map(|element| (&element.key[..], &element.change.name[..])).collect();
         let states = read_elements(self.client, &names)?;
+        self.find_replaced(elements.iter().map(|element| (element.task, &element.key[..])))?;
         let time = wall_clock_ms();
         for (PendingElement { task, key, key_type, change }, state) in elements.into_iter().zip(states) {
-            let since = self.tasks[task].since;
+            let Task { since, is_replaced, .. } = self.tasks[task];
+            if is_replaced {
+                continue;
+            }
             // A worker may have taken a job that an interrupted undo had put back.
             if since.is_touched && self.later.is_undone(&key, &change.name) {
                 self.tasks[task].report.is_repaired = true;
                 continue;
             }
-            let now = state.map_or(Now::Absent, |state| {
+            // The log does not say whether a field has reached the deadline of the window, or was removed before that.
+            let absent = if since.is_touched && change.after.is_some() { Now::Removed } else { Now::Absent };
+            let now = state.map_or(absent, |state| {
                 let after = change.after.and_then(|after| after.expires_at_ms);
                 Now::Present(State {
                     deadline: effective_deadline(after, state.expires_at_ms, since.is_written),

@@ -5,7 +5,6 @@ use crate::api::slots::split_database;
 use crate::encoding::text::escape;
 use serde::Serialize;
 
-const EXAMPLES_PER_EFFECT: u64 = 3;
 const MAX_LISTED_CONFLICTS: usize = 1000;
 const EXAMPLES_PER_GROUP: usize = 3;
 /// Beyond this many groups, conflicts are no longer told apart by their prefix.
@@ -20,10 +19,14 @@ pub enum Effect {
     Delete,
 }
 
-/// A write, described for people.
+/// The writes with one effect, type and prefix. Three hundred prices then do not hide a schedule.
 #[derive(Debug)]
-pub struct Example {
+pub struct WriteGroup {
     pub effect: Effect,
+    pub key_type: KeyType,
+    pub prefix: String,
+    pub keys: u64,
+    /// The name of the first key, and a description of its write.
     pub key: String,
     pub detail: String,
 }
@@ -97,7 +100,7 @@ pub struct Report {
     #[serde(skip)]
     pub queue: Option<(String, Option<u64>)>,
     #[serde(skip)]
-    pub examples: Vec<Example>,
+    pub write_groups: Vec<WriteGroup>,
     /// The approximate size of the keys and values that are put back.
     #[serde(skip)]
     pub written_bytes: u64,
@@ -123,10 +126,7 @@ impl Report {
                 Effect::Delete => &mut self.deleted,
             };
             *count += 1;
-            if *count <= EXAMPLES_PER_EFFECT {
-                self.examples.push(Example { effect, key: name(), detail });
-                self.examples.sort_by_key(|example| example.effect);
-            }
+            self.add_write(effect, key.key_type, name(), detail);
         }
         let Some((element, reason)) = key.conflict else { return };
         self.conflicts += 1;
@@ -151,6 +151,21 @@ impl Report {
         if group.examples.len() < EXAMPLES_PER_GROUP {
             group.examples.push(conflict);
         }
+    }
+
+    fn add_write(&mut self, effect: Effect, key_type: KeyType, key: String, detail: String) {
+        let prefix = prefix_of(&key);
+        let is_full = self.write_groups.len() >= MAX_GROUPS;
+        let mut similar =
+            self.write_groups.iter_mut().filter(|group| group.effect == effect && group.key_type == key_type);
+        if let Some(group) =
+            similar.find(|group| group.prefix == prefix || is_full && group.prefix.is_empty())
+        {
+            group.keys += 1;
+            return;
+        }
+        let prefix = if is_full { String::new() } else { prefix.to_owned() };
+        self.write_groups.push(WriteGroup { effect, key_type, prefix, keys: 1, key, detail });
     }
 
     fn find_group(&mut self, reason: String, key_type: KeyType, prefix: &str) -> &mut ConflictGroup {

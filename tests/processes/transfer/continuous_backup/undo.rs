@@ -225,3 +225,36 @@ fn window_that_the_repository_does_not_cover_is_refused() {
     server.assert_value("key", "good");
     server.assert_value("unarchived", "1");
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn earlier_undo_neither_costs_a_later_write_nor_hides_other_damage() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    redis.pipeline(&["SET stock 10", "HSET user email good", "HSET tokens revoked 1 other 1"]);
+    let repository = Repository::directory(&cluster.env);
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    let from = moment();
+    redis.pipeline(&["DECR stock", "HSET user email bad", "HPEXPIRE tokens 1000 FIELDS 1 revoked"]);
+    redis.query("DEL user").unwrap();
+    let to = moment();
+    redis.query("HDEL tokens revoked").unwrap();
+    let undo =
+        |options: &[&str]| cluster.run(&[&["undo", "--from", &from, "--to", &to, "--yes"], options].concat());
+
+    // A real sale leaves the same value as the mistake did.
+    undo(&["--key", "stock"]).assert_exit(0);
+    redis.query("DECR stock").unwrap();
+    undo(&["--key", "stock"]).assert_exit(0);
+    assert_eq!(redis.query("GET stock").unwrap().text(), "9");
+
+    // The user is back, but still has the wrong address.
+    undo(&["--key", "user", "--only", "deleted"]).assert_exit(0);
+    redis.query("HSET user visits 1").unwrap();
+    undo(&["--key", "user"]).assert_exit(1);
+
+    sleep_ms(1000);
+    undo(&["--key", "tokens"]);
+    assert_eq!(redis.query("HKEYS tokens").unwrap().text(), "other");
+}

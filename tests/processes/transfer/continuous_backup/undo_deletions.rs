@@ -205,7 +205,7 @@ fn repeating_a_killed_undo_revives_no_job_that_was_consumed() {
                    n = n + r('zrem', 'trimmed' .. i, 1) + r('zrem', 'merged' .. i, 1)";
     let undo = ["undo", "--db", "0", "--from", &from, "--to", &to, "--merge", "--yes"];
     let mut killed = Background::start(repository.command(&[&undo[..], &["--master", &address]].concat()));
-    killed.wait_for(&[": started", &from]);
+    killed.wait_for(&[": started", &from[..19]]);
     let mut consumed =
         catstore_harness::wait_until("a job is back", || Some(for_each(consume)).filter(|count| *count > 0));
     sleep_ms(Rng::from_env().below(100));
