@@ -88,7 +88,7 @@ pub struct SavedDatabases {
     pub cluster: Option<SavedSettings>,
 }
 
-/// The [settings of a cluster](super::Settings) that commands change. The others come from the command line.
+/// The [settings of a cluster](super::Settings) that a backup keeps. The others depend on the machines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedSettings {
     notify_flags: u16,

@@ -205,8 +205,7 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     Err(Error::new(ErrorCode::Degraded, format!("the cluster is available, but {}", problems.join(", and "))))
 }
 
-/// Describes what refuses the requests of some applications, although their groups are healthy. A database at its
-/// limit does not count, because one application must not hold up a rolling upgrade.
+/// Describes what refuses the requests of some applications, although their groups are healthy.
 fn refusals(status: &MasterStatus) -> Vec<String> {
     let mut refusals = Vec::from_iter(cross_slot_note(status));
     for database in status.databases.iter().filter(|database| database.refuses_writes()) {

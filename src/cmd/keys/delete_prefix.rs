@@ -29,10 +29,7 @@ pub fn delete(
     let client = client.connect_to(database)?;
     let prefix = check_prefix(client.database_number(), prefix)?;
     if !is_confirmed {
-        let scope = match client.database_number() {
-            0 => String::new(),
-            db => format!(" in database {db}"),
-        };
+        let scope = database.db.as_ref().map(|name| format!(" in database {name}")).unwrap_or_default();
         let name = text::escape(prefix);
         let question = format!("Delete every key{scope} that starts with `{name}`?");
         output::confirm("delete --prefix", &question)?;

@@ -37,7 +37,8 @@ fn invalid_certificate_does_not_replace_a_valid_one() {
     let connects = |ca: &str| {
         shell(&env, &format!("curl -fsS --cacert {ca} https://{}/cluster", server.address())).code == 0
     };
-    let other_authority = "mkdir new; $CATSTORE_BIN token new/token tls cat; cp new/cat.pem new/cat.key .";
+    let other_authority =
+        "mkdir new; $CATSTORE_BIN token tls cat --file new/token; cp new/cat.pem new/cat.key .";
     for (script, reason) in [
         (sign("wrong"), "wrong name"),
         (format!("faketime -f -60d {}", sign("right")), "has expired"),

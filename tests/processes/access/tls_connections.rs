@@ -150,7 +150,7 @@ fn invalid_certificate_is_rejected_with_a_descriptive_error() {
         let stderr = shell(&env, node, line).assert_exit(3).stderr;
         assert!(stderr.contains(reason), "{stderr}");
     };
-    let other = "mkdir other; $BIN token other/token tls cat; $BIN put A x --ca other/catstore-ca.pem";
+    let other = "mkdir other; $BIN token tls cat --file other/token; $BIN put A x --ca other/catstore-ca.pem";
     assert_rejected(master, other, "another authority");
     assert_rejected(master, "faketime -f +900d $BIN put A x --ca catstore-ca.pem", "has expired");
     assert_rejected(
@@ -216,7 +216,7 @@ fn tokens_certificates_and_ca_rotate_under_load() {
         }
         env.run(&["token", "tls", "cat"]).assert_exit(0);
         wait_for_reload("cat.pem", 1);
-        shell(env, &nodes[0], "mkdir new; $BIN token new/token tls cat").assert_exit(0);
+        shell(env, &nodes[0], "mkdir new; $BIN token tls cat --file new/token").assert_exit(0);
         replace("catstore-ca.pem", &(old_ca.clone() + &read("new/catstore-ca.pem")));
         wait_for_full_round();
         // The key and the certificate temporarily do not match.

@@ -23,7 +23,7 @@ fn settings_file_serves_only_its_own_cluster() {
     env.run(&["put", "A", "happy"]).assert_exit(0);
     env.run_at(&peer, &["get", "A"]).assert_exit(0);
     let url = env.run(&["database", "create", "shop"]).assert_exit(0).text();
-    assert!(url.starts_with("rediss://") && url.contains(&format!("@cats:{}/", peer.port)), "{url}");
+    assert!(url.starts_with("rediss://") && url.ends_with(&format!("@cats:{}\n", peer.port)), "{url}");
     assert!(env.run(&["database", "drop", "shop"]).stderr.contains("--yes"));
     assert!(
         env.run(&["get", "A", "--token-file", "absent"]).assert_exit(2).stderr.contains("check the path")
