@@ -1,7 +1,7 @@
 //! Inspects the rows of collections to check invariants that replies do not reveal, and to track coverage.
 
 use catstore::internals::kv::verify::{check_parts, count_leaked_rows, layout_of};
-use catstore::internals::kv::{Command, Key, Keyspace, ListCommand, Request, SortedSetCommand};
+use catstore::internals::kv::{Command, ControlState, Key, Keyspace, ListCommand, Request, SortedSetCommand};
 use catstore::internals::replica::StateMachine;
 use catstore::internals::store::keys::{self, decode_member, record_key};
 use catstore::internals::store::record::{ValueType, decode_meta};
@@ -58,9 +58,15 @@ pub fn ready_key<'a>(view: &dyn View, request: &'a Request) -> Option<&'a Key> {
         | Command::SortedSet(SortedSetCommand::PopFirst { keys, .. }) => keys,
         _ => return None,
     };
-    // A record with a TTL may have expired.
-    let is_permanent = |record: Vec<u8>| decode_meta(&record).is_ok_and(|(meta, _)| meta.expires.is_none());
-    keys.iter().find(|key| view.get(&keys::record(key)).ok().flatten().is_some_and(is_permanent))
+    keys.iter().find(|key| {
+        let Ok(Some(record)) = view.get(&keys::record(key)) else { return false };
+        let (meta, _) = decode_meta(&record).expect("the record is valid");
+        let control = view.get(&keys::CONTROL_ROW).ok().flatten();
+        let is_flushed = control
+            .is_some_and(|row| ControlState::decode(&row).expect("the row is valid").is_dead(key, &meta));
+        // A record with a TTL may have expired.
+        meta.expires.is_none() && !is_flushed
+    })
 }
 
 /// Returns the coverage events for a log entry's changes to collections. `state` is the state before the entry is
