@@ -71,6 +71,9 @@ class Process:
     def is_running(self):
         return self.child.poll() is None
 
+    def send_signal(self, number):
+        os.killpg(self.child.pid, number)
+
     def kill(self):
         # The ID of a process that has been reaped may belong to another one by now.
         if self.child.returncode is None:
