@@ -107,7 +107,7 @@ impl RestoreOptions<'_> {
     }
 
     /// Returns the database that `database` is restored as, if that is another.
-    pub fn into_database(&self) -> Option<u8> {
+    pub fn target_database(&self) -> Option<u8> {
         self.into_databases?.database(0)
     }
 
@@ -125,7 +125,7 @@ impl RestoreOptions<'_> {
         let mut purpose = format!("restore from a {source}");
         purpose.extend(self.if_absent.then_some(" --if-absent"));
         purpose.extend(self.database.map(|database| format!(" --db {database}")));
-        purpose.extend(self.into_database().map(|database| format!(" --into-db {database}")));
+        purpose.extend(self.target_database().map(|database| format!(" --into-db {database}")));
         purpose.extend(self.group.as_ref().map(|(group, _)| format!(" --group {group}")));
         let selector = if self.is_exact { "key" } else { "prefix" };
         for (option, prefix) in [(selector, self.prefix), ("into", self.into)] {
@@ -237,7 +237,7 @@ impl<'a> Sink<'a> {
             return Ok(());
         }
         counts.selected += 1;
-        let owner = self.options.into_database().map_or(owner, LibraryOwner::Database);
+        let owner = self.options.target_database().map_or(owner, LibraryOwner::Database);
         let edit = |policy| Edit::Restore { payload: dump.into(), policy };
         match &mut self.action {
             Action::Count => {}

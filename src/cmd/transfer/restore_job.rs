@@ -241,7 +241,7 @@ impl<'a> Job<'a> {
         if let Some(name) = self.new_database.take() {
             self.options.into_databases = Some(family(client, create_database(client, name)?));
         }
-        if let Some(parent) = self.options.into_database() {
+        if let Some(parent) = self.options.target_database() {
             let numbering = self.options.numbering;
             let numbers: Vec<u8> =
                 numbering.databases().iter().map(|database| numbering.shown(database)).collect();

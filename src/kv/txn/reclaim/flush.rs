@@ -19,6 +19,13 @@ const PAGE_ROWS: usize = 128;
 /// A sweep that has removed at least this many bytes asks for a compaction.
 const MIN_COMPACTED_BYTES: u64 = 1 << 20;
 
+/// What the sweep has found among some records.
+struct SweptPage {
+    dead_rows: Vec<Vec<u8>>,
+    /// The row at which to continue, unless the lap is complete.
+    next: Option<Vec<u8>>,
+}
+
 impl Txn<'_> {
     /// Removes the keys that this group owns of `databases`. The caller has checked the locks, and that no slot is frozen.
     pub fn flush(&mut self, databases: impl Iterator<Item = u8>, cause: FlushCause) -> Result<(), Failure> {
@@ -103,7 +110,8 @@ impl Txn<'_> {
         let mut allowance = self.config().step_rows;
         while self.count_of(database).dead > 0 {
             let limit = PAGE_ROWS.min(allowance);
-            let (dead_rows, next) = self.find_dead_records(database, &cursor.unwrap_or_default(), limit)?;
+            let SweptPage { dead_rows, next } =
+                self.find_dead_records(database, &cursor.unwrap_or_default(), limit)?;
             for row in dead_rows {
                 self.remove_dead_record(&row)?;
             }
@@ -130,14 +138,8 @@ impl Txn<'_> {
         Ok(remains && !self.control().is_frozen(database))
     }
 
-    /// Reads up to `limit` records of `database` from the row `from` on. Returns the dead ones, and the row at which to
-    /// continue unless the lap is complete.
-    fn find_dead_records(
-        &self,
-        database: u8,
-        from: &[u8],
-        limit: usize,
-    ) -> Result<(Vec<Vec<u8>>, Option<Vec<u8>>), Failure> {
+    /// Reads up to `limit` records of `database` from the row `from` on.
+    fn find_dead_records(&self, database: u8, from: &[u8], limit: usize) -> Result<SweptPage, Failure> {
         let mut dead_rows = Vec::new();
         let mut examined = 0;
         let mut next = None;
@@ -158,7 +160,7 @@ impl Txn<'_> {
                 break;
             }
         }
-        Ok((dead_rows, next))
+        Ok(SweptPage { dead_rows, next })
     }
 
     fn remove_dead_record(&mut self, row: &[u8]) -> Result<(), Failure> {
