@@ -122,7 +122,9 @@ fn check_growth(
     let allowed = match policy.max_size {
         None if policy.dropping => 0,
         None => u64::MAX,
-        Some(limit) if policy.evict.is_on() => limit + excess + MAX_GROWTH,
+        Some(limit) if policy.evict == Eviction::AllKeys => limit + excess + MAX_GROWTH,
+        // Without a key to evict, a volatile cache has the headroom of a full database.
+        Some(limit) if policy.evict == Eviction::Volatile => limit + excess + (limit / 4).max(MAX_GROWTH),
         // One write may cross the limit.
         Some(limit) => limit + (excess + limit / 4).max(MAX_GROWTH),
     };
