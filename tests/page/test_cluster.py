@@ -68,7 +68,7 @@ def test_two_groups(cluster, console):
     page.get_by_label("Filter clients").fill("<img")
     console.click("Disconnect")
     console.see("Disconnected")
-    assert local.replies.read() == b""
+    assert local.input.read() == b""
 
     # After a leader is killed, the page reports the failure and keeps working.
     status = cluster.status()
