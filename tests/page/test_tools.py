@@ -97,7 +97,7 @@ def test_only_visible_views_poll(cluster, console):
     console.see("All causes")
     console.requests.clear()
     console.wait_until(lambda: console.requests.count("/slowlog") >= 2)
-    assert set(console.requests) <= {"/slowlog", "/cluster", "/health", "/master"}, console.requests
+    assert set(console.requests) <= {"/slowlog", "/session", "/cluster", "/health", "/master"}, console.requests
     page.evaluate("""() => {
         Object.defineProperty(document, 'hidden', {value: true});
         document.dispatchEvent(new Event('visibilitychange'));
