@@ -30,9 +30,12 @@ def audit():
     for key, user in sessions:
         if load(key) != {"user": user}:
             record("wrong", f"the session of {user} is not back")
+        # The audit takes the place of the visits, and must not count as a pause.
+        record("served")
     for key, ended_at in ended_sessions:
         if load(key):
             record("revived", ended_at)
+        record("served")
     os.remove("audit")
 
 
