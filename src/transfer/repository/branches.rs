@@ -155,7 +155,7 @@ pub(super) struct Inventory {
     pub objects: Vec<Object>,
     /// Why the marker is unusable, if it is.
     pub marker_problem: Option<Error>,
-    /// Why sessions are [lost](Session::is_lost).
+    /// Why sessions are [lost](ArchiverSession::is_lost).
     pub problems: BTreeMap<u32, Error>,
 }
 
