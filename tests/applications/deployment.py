@@ -146,4 +146,4 @@ class Deployment:
 
     def check_logs(self):
         for machine in self.machines.values():
-            assert not machine.log.exists() or "panicked at" not in machine.log.read_text(errors="replace")
+            machine.check_log()

@@ -83,6 +83,12 @@ class Machine:
     def wait_ready(self):
         wait_until(f"{self.name} is ready", lambda: "ready server" in self.log.read_text())
 
+    def check_log(self):
+        """Fails with the message of a panic, which the end of the log may no longer show."""
+        log = self.log.read_text(errors="replace") if self.log.exists() else ""
+        position = log.find("panicked at")
+        assert position < 0, f"{self.name} has panicked:\n{log[max(position - 2000, 0):position + 4000]}"
+
     def kill(self):
         """Kills all processes, and starts a new log."""
         while self.processes:

@@ -141,7 +141,7 @@ class Fleet:
             report = wait_until(f"{server} reports", server.report)
             assert report["cluster"] == self.cluster, f"{server} is in another cluster"
             assert self.intact.setdefault(server, report["index"]) == report["index"], f"{server} was displaced"
-            assert "panicked at" not in server.machine.log.read_text(), f"{server} has panicked"
+            server.machine.check_log()
         archive = self.rig.site.directory / "backup.tar"
         archive.unlink(missing_ok=True)
         self.must("backup", archive)

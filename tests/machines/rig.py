@@ -217,7 +217,7 @@ class Server(Host):
 
     def remove(self):
         self.stop()
-        assert "panicked at" not in self.machine.log.read_text(), f"{self} has panicked"
+        self.machine.check_log()
         if self.rig.dns.names.get(self.host) == self.machine.ip:
             del self.rig.dns.names[self.host]
         run("umount", "-l", self.volume)
