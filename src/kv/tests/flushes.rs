@@ -115,6 +115,16 @@ fn flush_looks_like_deleting_every_key() {
 }
 
 #[test]
+fn flush_follows_a_transaction_that_has_overwritten_its_own_writes_in_one_batch() {
+    let mut group = Group::new();
+    group.run(parse(7, "SET cached v"));
+    let overwriting = Transaction::atomic((0..5).map(|_| set("job", vec![b'v'; 300])));
+    let response = group.submit(&pipeline([overwriting, Transaction::single(parse(7, "FLUSHDB"))]));
+    assert!(matches!(response.results[..], [Ok(_), Ok(_)]), "{:?}", response.results);
+    assert!(names(&mut group, 7).is_empty());
+}
+
+#[test]
 fn flush_writes_as_much_for_many_keys_as_for_one() {
     let mut group = Group::new();
     group.multi((0..2000).map(|number| parse(7, &format!("SET {number} v")))).unwrap();

@@ -646,7 +646,7 @@ fn listing_pages_through_database_zero() {
 }
 
 fn any_command() -> impl Strategy<Value = Command> {
-    (0..9, "[abc]", "[abc]").prop_map(|(kind, name, other)| match kind {
+    (0..10, "[abc]", "[abc]").prop_map(|(kind, name, other)| match kind {
         0 => set(&name, "1"),
         1 => set(&name, vec![b'v'; 300]),
         2 => set_expiring(&name, 500),
@@ -655,7 +655,8 @@ fn any_command() -> impl Strategy<Value = Command> {
         5 => append(&name),
         6 => expire(&name, 1000),
         7 => rename(&name, &other),
-        _ => copy(&name, &other),
+        8 => copy(&name, &other),
+        _ => KeyspaceCommand::flush(Databases::only(0)).into(),
     })
 }
 

@@ -71,7 +71,7 @@ impl<'a> Contents<'a> {
 
 #[derive(Debug)]
 struct Write {
-    /// Where the write is encoded in the entry.
+    /// Where the write is encoded in the entry. Meaningless for a superseded write once its transaction has committed.
     item: Range<usize>,
     /// The value of a [`Contents::LargeValue`], or the record of a [`Contents::Link`].
     attachment: Option<Blob>,
@@ -378,11 +378,9 @@ impl Overlay {
 
     /// Returns the rows that the batch has written before the current transaction.
     pub fn rows_of_earlier_transactions(&self) -> impl Iterator<Item = &[u8]> {
-        let earlier = self.writes[..self.committed.writes].iter();
-        earlier.filter_map(|write| match entry::items(&self.payload[write.item.clone()]).next() {
-            Some(Ok(EntryItem::Write { row, .. })) => Some(row),
-            _ => None,
-        })
+        // A superseded write has left the entry, and its successor has the same row.
+        let earlier = self.writes[..self.committed.writes].iter().filter(|write| !write.superseded);
+        earlier.map(|write| self.decode(write).0)
     }
 
     pub fn savepoint(&self) -> Savepoint {
