@@ -263,11 +263,6 @@ impl SimDisk {
         self.lock().fault = Some((steps, Fault::Crash));
     }
 
-    /// Returns true if a scheduled fault has not triggered yet.
-    pub fn fault_is_pending(&self) -> bool {
-        self.lock().fault.is_some()
-    }
-
     /// Returns true if a fault has triggered since the stores were opened, even if no caller saw the error.
     pub fn fault_triggered(&self) -> bool {
         self.lock().fault_triggered
