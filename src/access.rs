@@ -104,6 +104,10 @@ impl Databases {
         self.0.iter().zip(other.0).any(|(left, right)| left & right != 0)
     }
 
+    pub fn union(self, other: Databases) -> Databases {
+        other.iter().fold(self, Databases::with)
+    }
+
     pub fn slots(self) -> SlotSet {
         SlotSet::from_spans(self.iter().flat_map(|database| database_slots(database).spans().to_vec()))
     }

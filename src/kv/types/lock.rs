@@ -27,7 +27,8 @@ pub struct LockCommand {
 pub enum LockAction {
     /// Replies with the encoded [`GroupLocks`].
     Describe,
-    /// Locks databases that are empty, or takes over the lock that `replaces` claims.
+    /// Locks databases that are empty, or takes over the lock that `replaces` claims. That lock grows to cover the other
+    /// `databases`, which must be empty.
     Acquire { claim: LockClaim, purpose: String, replaces: Option<LockClaim> },
     /// Lets the rest of the transaction write under the lock, and sets its progress to `next`. A transaction that
     /// `is_divisible` gets less time.
@@ -162,13 +163,24 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
     if find(txn, |claim| claim.id == lock.claim.id).is_ok() {
         return Ok(());
     }
-    if let Some(replaces) = replaces {
-        let index = find(txn, |claim| claim == replaces)
-            .map_err(|error| error.hint("stop that process, and try again"))?;
-        let old = &mut txn.control_mut().locks[index];
-        *old = Lock { databases: old.databases, closer: old.closer.take(), ..lock };
+    let Some(replaces) = replaces else {
+        make_way_for(txn, &lock)?;
+        txn.control_mut().locks.push(lock);
         return Ok(());
+    };
+    let index = find(txn, |claim| claim == replaces)
+        .map_err(|error| error.hint("stop that process, and try again"))?;
+    let held = txn.control().locks[index].databases;
+    if let Some(further) = Databases::of(lock.databases.iter().filter(|database| !held.contains(*database))) {
+        make_way_for(txn, &Lock { databases: further, ..lock.clone() })?;
     }
+    let old = &mut txn.control_mut().locks[index];
+    *old = Lock { databases: held.union(lock.databases), closer: old.closer.take(), ..lock };
+    Ok(())
+}
+
+/// Checks that the databases of `lock` are free, empty and settled in this group, and forgets their completed locks.
+fn make_way_for(txn: &mut Txn<'_>, lock: &Lock) -> Result<(), Failure> {
     let counts = txn.database_counts();
     for database in lock.databases.iter() {
         if let Some(other) = txn.control().lock_of(database) {
@@ -190,8 +202,6 @@ fn acquire(txn: &mut Txn<'_>, lock: Lock, replaces: Option<&LockClaim>) -> Resul
         let hint = "retry when the migration has finished; `catstore status` shows its progress";
         return Err(Error::new(ErrorCode::Conflict, "the databases are migrating").hint(hint).into());
     }
-    let control = txn.control_mut();
-    control.completed_locks.retain(|completed| !completed.overlaps(lock.databases));
-    control.locks.push(lock);
+    txn.control_mut().completed_locks.retain(|completed| !completed.overlaps(lock.databases));
     Ok(())
 }

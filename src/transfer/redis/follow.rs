@@ -16,7 +16,6 @@ use crate::encoding::text::{format_bytes, pluralize};
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::destination::Contents;
 use crate::transfer::lock;
-use crate::transfer::lock::HeldLock;
 use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::Selection;
 use std::fs::File;
@@ -43,14 +42,10 @@ pub fn download(import: &Import<'_>, link: &mut Link) -> Result<File> {
 
 /// Returns when the import has been cut over. It continues an earlier import unless it is to `start_over`.
 pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_over: bool) -> Result<()> {
-    let mut databases = databases_to_lock(client, source, &import.selection)?;
-    if start_over {
-        let wanted = wanted_databases(source, &import.selection)?;
-        if !wanted.iter().all(|database| databases.contains(database)) {
-            discard_copy(client, databases)?;
-            databases = wanted;
-        }
-    }
+    // The earlier lock grows only when the import starts over. It keeps its copy until the new one has arrived.
+    let earlier = databases_to_lock(client, source, &import.selection)?;
+    let databases =
+        if start_over { earlier.union(wanted_databases(source, &import.selection)?) } else { earlier };
     let import = Import {
         selection: Selection {
             with_expired: true,
@@ -61,7 +56,8 @@ pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_o
         ..import
     };
     // An import that continues another has been admitted already.
-    if !lock::describe(client, databases)?.held.iter().any(|lock| lock.overlaps(databases)) {
+    let is_held = lock::describe(client, earlier)?.held.iter().any(|lock| lock.overlaps(earlier));
+    if !is_held || databases != earlier {
         let contents =
             Contents { sizes: databases.iter().map(|number| (number, 0)).collect(), is_whole: false };
         import
@@ -72,7 +68,7 @@ pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_o
     let backoff = Backoff::up_to(POLL_INTERVAL).within(TAKEOVER_PATIENCE);
     let is_locked = |error: &Error| error.code() == ErrorCode::Locked;
     let (applier, link) =
-        backoff.retry(is_locked, || take_over(client, source, import, databases, start_over))?;
+        backoff.retry(is_locked, || take_over(client, source, import, earlier, start_over))?;
     let mut follower = Follower {
         source,
         import,
@@ -90,8 +86,7 @@ pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_o
     }
 }
 
-/// Returns the databases that an earlier import of `selection` has locked, or else the [wanted](wanted_databases) ones. A lock
-/// cannot grow, even if the source has begun to use another database.
+/// Returns the databases that an earlier import of `selection` has locked, or else the [wanted](wanted_databases) ones.
 fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
     if selection.database.is_none() {
         let needed: Vec<u8> =
@@ -117,30 +112,17 @@ fn wanted_databases(source: &RedisServer, selection: &Selection<'_>) -> Result<D
     Ok(Databases::of((0..REDIS_DATABASES).chain(used)).expect("the range is not empty"))
 }
 
-/// Removes the lock of an earlier import on `databases`, with the keys that it has copied.
-fn discard_copy(client: &Client, databases: Databases) -> Result<()> {
-    let Some(earlier) = Applier::find_lock(client, databases)? else { return Ok(()) };
-    let held = HeldLock::acquire(
-        client,
-        databases,
-        &earlier.purpose,
-        Some(&earlier.claim),
-        Progress::Emptying.encode(),
-    )?;
-    held.empty(databases)?;
-    lock::release(client, &held.lock, None)
-}
-
-/// Locks the databases. Returns the link on which an earlier import continues, if there is one.
+/// Locks the databases of `import`, in place of a lock on the `earlier_databases`. Returns the link on which the earlier import
+/// continues, if there is one.
 fn take_over<'a>(
     client: &'a Client,
     source: &RedisServer,
     import: Import<'a>,
-    databases: Databases,
+    earlier_databases: Databases,
     start_over: bool,
 ) -> Result<(Applier<'a>, Option<Link>)> {
     let mapping = (import.selection.database, import.selection.into);
-    let earlier = Applier::find_lock(client, databases)?;
+    let earlier = Applier::find_lock(client, earlier_databases)?;
     // A mistaken command must not displace an import that is running.
     let link = match earlier.as_ref().and_then(|lock| Some((lock, Progress::position_of(lock)?))) {
         Some((lock, position)) if !start_over => {
@@ -159,6 +141,7 @@ fn take_over<'a>(
         },
     };
     let replicas = source.connect()?.info("replication").map_or(0, |info| count_replicas(&info));
+    let databases = import.selection.locked.unwrap_or(earlier_databases);
     let mut applier = Applier::new(client, import, databases, earlier.as_ref())?;
     applier.position.replicas = replicas;
     if link.is_some() {

@@ -167,3 +167,40 @@ fn redis_with_several_numbers_moves_in_and_out_as_one() {
     run(&new, &format!("restore {}", cluster.env.path("cwd/all.tar").display()));
     assert_eq!(ask(&mut shop.connect(&new.server), &READ), FILLED);
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn import_that_starts_over_for_a_new_number_keeps_its_copy_meanwhile() {
+    if !catstore_harness::has_program("redis-server") {
+        return;
+    }
+    let cluster = Cluster::start();
+    let (_source, port) =
+        start_redis_server(&cluster.env, "redis-server", &["--repl-diskless-sync-delay", "0"]);
+    let mut source = Redis::connect(port).unwrap();
+    source.query("SET key old").unwrap();
+    let shop = Token::issue(&cluster, "create shop");
+    let url = format!("redis://127.0.0.1:{port}");
+    let follow = |options: &[&str]| {
+        let mut command = cluster.env.command(binary());
+        command.args(["import", &url, "--follow", "--into-db", "shop"]);
+        command.args(["--master", &cluster.server.address()]).args(options);
+        Background::start(command)
+    };
+    let mut import = follow(&[]);
+    import.wait_for(&["in step"]);
+    source.pipeline(&FILL);
+    assert_contains(&import.assert_exit(4), &["--start-over"]);
+
+    // The source refuses the snapshot, so the import fails after it has locked the new numbers.
+    source.query("ACL SETUSER default -psync -sync").unwrap();
+    follow(&["--start-over"]).wait_for(&["refuses PSYNC"]);
+    assert_eq!(ask(&mut shop.connect(&cluster.server), &["GET key"]), "old");
+
+    source.query("ACL SETUSER default +@all").unwrap();
+    import = follow(&["--start-over"]);
+    import.wait_for(&["in step"]);
+    run(&cluster, &format!("import cut-over {url}"));
+    import.assert_exit(0);
+    assert_eq!(ask(&mut shop.connect(&cluster.server), &READ), FILLED);
+}
