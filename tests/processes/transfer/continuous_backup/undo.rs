@@ -181,13 +181,19 @@ fn window_that_the_repository_does_not_cover_is_refused() {
     let repository = Repository::directory(&cluster.env);
     let archiver = repository.follow(&server.address(), &[]);
     repository.catch_up();
+    let mut redis = Redis::connect(server.port).unwrap();
+    redis.query("HSET cart user alice card 4111").unwrap();
     let from = moment();
     server.put("key", "bad");
+    redis.query("HDEL cart card").unwrap();
     let to = moment();
 
     // Losing the segments of a later write leaves a gap.
     let [earlier, later, _] = ["kept", "unarchived", "last"].map(|key| {
         server.put(key, "1");
+        if key == "unarchived" {
+            redis.pipeline(&["DEL cart", "HSET cart user bob"]);
+        }
         repository.catch_up();
         list_files(Path::new(&repository.location))
     });
@@ -221,7 +227,9 @@ fn window_that_the_repository_does_not_cover_is_refused() {
         assert!(matches!(output.code, 2 | 4) && output.stderr.contains(problem), "{problem}: {output:?}");
         node.assert_value("key", "bad");
     }
-    undo(server, &from, &to).assert_exit(0);
+    // The log does not show that the cart was replaced, but Bob must not get Alice's card.
+    assert!(undo(server, &from, &to).assert_exit(1).stderr.contains("conflict: cart"));
+    assert_eq!(redis.query("HGETALL cart").unwrap().text(), "user bob");
     server.assert_value("key", "good");
     server.assert_value("unarchived", "1");
 }

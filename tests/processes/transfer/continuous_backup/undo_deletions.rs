@@ -281,4 +281,6 @@ fn history_lists_a_drop_and_shows_nothing_of_a_previous_owner() {
     assert!(!history(&["--db", "shop"]).contains("post:"));
     cluster.run(&printed_command(&history(&[]), "to get them back")).assert_exit(0);
     cluster.run(&["get", "secret:2", "--db", "shop"]).assert_exit(0);
+    // The number that `shop` had is still the blog's.
+    assert_eq!(redis.query("KEYS *").unwrap().text(), "post:1");
 }
