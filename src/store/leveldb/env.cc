@@ -1,7 +1,12 @@
 // Gives every database a Bloom filter and an `Env` whose tables are opened and read by env.rs.
+//
+// LevelDB makes one system call for each block of a table, and catstore's blocks are small. So the `Env` also combines the
+// reads and the writes of a compaction.
 
 #include <cerrno>
 #include <cstring>
+#include <memory>
+#include <string>
 
 #include <leveldb/env.h>
 #include <leveldb/filter_policy.h>
@@ -22,6 +27,12 @@ using leveldb::Status;
 // Gives a false-positive rate of about 1% (LevelDB, doc/index.md, "Filters").
 constexpr int kFilterBitsPerRow = 10;
 
+// How much a compaction reads at a time.
+constexpr size_t kReadAheadBytes = 64 << 10;
+
+// LevelDB runs the compactions of all databases on a single thread.
+thread_local bool is_compaction_thread = false;
+
 Status ToStatus(const std::string& path, int error) {
   if (error == 0) return Status::OK();
   if (error == EBADMSG) return Status::Corruption(path, "the table footer has an invalid block handle");
@@ -35,15 +46,57 @@ class TableFile final : public leveldb::RandomAccessFile {
   ~TableFile() override { catstore_close_table(table_); }
 
   Status Read(uint64_t offset, size_t length, Slice* result, char* scratch) const override {
+    if (is_compaction_thread) {
+      bool is_sequential = offset == next_offset_;
+      next_offset_ = offset + length;
+      if (is_sequential && length <= kReadAheadBytes) return ReadAhead(offset, length, result, scratch);
+    }
     int error = catstore_read_table(table_, offset, scratch, &length);
     *result = Slice(scratch, error == 0 ? length : 0);
     return ToStatus(path_, error);
   }
 
  private:
+  // Serves a read from the buffer, which is filled first unless it has all of the bytes.
+  Status ReadAhead(uint64_t offset, size_t length, Slice* result, char* scratch) const {
+    int error = 0;
+    if (offset < buffer_offset_ || offset + length > buffer_offset_ + buffer_.size()) {
+      size_t filled = kReadAheadBytes;
+      buffer_.resize(filled);
+      error = catstore_read_table(table_, offset, &buffer_[0], &filled);
+      buffer_.resize(error == 0 ? filled : 0);
+      buffer_offset_ = offset;
+    }
+    *result = Slice(scratch, buffer_.copy(scratch, length, offset - buffer_offset_));
+    return ToStatus(path_, error);
+  }
+
   const std::string path_;
   void* const table_;
+  // Only the compaction thread uses these. A table that it has read is deleted soon, with its buffer.
+  mutable uint64_t next_offset_ = 0;
+  mutable uint64_t buffer_offset_ = 0;
+  mutable std::string buffer_;
 };
+
+// A table that is being written. Nothing reads it before it is synced, so the flush after each block is skipped.
+class NewTableFile final : public leveldb::WritableFile {
+ public:
+  explicit NewTableFile(leveldb::WritableFile* file) : file_(file) {}
+
+  Status Append(const Slice& data) override { return file_->Append(data); }
+  Status Flush() override { return Status::OK(); }
+  Status Sync() override { return file_->Sync(); }
+  Status Close() override { return file_->Close(); }
+
+ private:
+  const std::unique_ptr<leveldb::WritableFile> file_;
+};
+
+bool IsTable(const std::string& path) {
+  const std::string suffix = ".ldb";
+  return path.size() >= suffix.size() && path.compare(path.size() - suffix.size(), suffix.size(), suffix) == 0;
+}
 
 class TableEnv final : public leveldb::EnvWrapper {
  public:
@@ -54,6 +107,17 @@ class TableEnv final : public leveldb::EnvWrapper {
     int error = catstore_open_table(path.c_str(), &table);
     *result = error == 0 ? new TableFile(path, table) : nullptr;
     return ToStatus(path, error);
+  }
+
+  Status NewWritableFile(const std::string& path, leveldb::WritableFile** result) override {
+    Status status = target()->NewWritableFile(path, result);
+    if (status.ok() && IsTable(path)) *result = new NewTableFile(*result);
+    return status;
+  }
+
+  void Schedule(void (*work)(void*), void* argument) override {
+    target()->Schedule([](void*) { is_compaction_thread = true; }, nullptr);
+    target()->Schedule(work, argument);
   }
 };
 
