@@ -6,6 +6,7 @@ use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_database_name, database_of_token, find_database};
 use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
+use crate::cluster::topology::MIN_DEAD_AFTER_MS;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -446,13 +447,11 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses `--dead-after` into milliseconds.
 pub fn parse_dead_after(text: &str) -> Result<u64, String> {
-    // Detecting a failure takes several missed heartbeats.
-    const MIN: Duration = Duration::from_secs(5);
-    let duration = parse_duration(text)?;
-    if duration < MIN {
-        return Err(format!("expected at least {MIN:?}"));
+    const MIN: Duration = Duration::from_millis(MIN_DEAD_AFTER_MS);
+    match parse_duration(text) {
+        Ok(duration) if duration >= MIN => Ok(duration.as_millis() as u64),
+        _ => Err(format!("expected a time of at least {MIN:?}, such as 10m")),
     }
-    Ok(duration.as_millis() as u64)
 }
 
 /// Parses `--move-rate` into bytes per second, or 0 for `auto`.

@@ -3,9 +3,9 @@
 mod balance;
 use super::*;
 use crate::api::slots::{HASH_SLOT_COUNT, SLOT_COUNT};
-use crate::api::{DatabaseReport, Layout, NodeState, RaftRole, SlotSpan};
+use crate::api::{ClusterSettings, DatabaseReport, Layout, NodeState, RaftRole, SlotSpan};
 use crate::cluster::messages::RegisterRequest;
-use crate::cluster::topology::{GroupHealth, Settings, TopologyReply};
+use crate::cluster::topology::{GroupHealth, SettingsChange, TopologyReply};
 use proptest::prelude::*;
 
 const MIB: u64 = 1 << 20;
@@ -267,7 +267,8 @@ fn migration_requires_both_leaders() {
 #[test]
 fn manual_rebalance_runs_once_when_auto_rebalance_is_disabled() {
     let mut cluster = TestCluster::new(2);
-    cluster.apply(&TopologyCommand::UpdateSettings(Settings { rebalance: false, ..Settings::default() }));
+    let change = ClusterSettings { rebalance: Some(false), ..ClusterSettings::default() };
+    cluster.apply(&TopologyCommand::UpdateSettings(SettingsChange::Operator(change)));
     assert_eq!(cluster.settle(), 0);
     let options = RebalanceOptions { accept_fewer_copies: false };
     let plan = plan(&cluster.topology, &cluster.reports(), Some(options));

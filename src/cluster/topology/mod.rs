@@ -137,6 +137,22 @@ impl Default for Settings {
     }
 }
 
+/// The largest value of [`Settings::replicas`].
+pub const MAX_REPLICAS: u32 = 7;
+/// The smallest value of [`Settings::dead_after_ms`]. Detecting a failure takes several missed heartbeats.
+pub const MIN_DEAD_AFTER_MS: u64 = 5000;
+
+/// A change to the [`Settings`]. It names only what it changes, so that concurrent changes do not undo each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SettingsChange {
+    /// What `catstore settings` changes.
+    Operator(ClusterSettings),
+    /// Sets [`Settings::notify_flags`].
+    NotifyFlags(u16),
+    /// Clears [`Settings::awaits_restore`].
+    FinishRestore,
+}
+
 /// Options of a rebalance, which ends when nothing is left to move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebalanceOptions {
@@ -188,8 +204,8 @@ pub enum TopologyCommand {
         /// Whether the master is dead.
         dead: bool,
     },
-    /// Replaces the cluster settings.
-    UpdateSettings(Settings),
+    /// Changes some of the cluster settings.
+    UpdateSettings(SettingsChange),
     /// Schedules a slot migration.
     StartMigration {
         /// The source group.
@@ -378,7 +394,7 @@ impl Topology {
             TopologyCommand::Promote { index, health } => self.promote(*index, health),
             TopologyCommand::RegisterMaster { request, alive } => self.register_master(request, alive),
             TopologyCommand::SetMasterDead { index, dead } => self.set_dead(NodeKind::Master, *index, *dead),
-            TopologyCommand::UpdateSettings(settings) => self.update_settings(*settings),
+            TopologyCommand::UpdateSettings(change) => self.update_settings(*change),
             TopologyCommand::StartMigration { from, to, slots } => self.start_migration(*from, *to, slots),
             TopologyCommand::MigrationSwitched { id } => self.migration_switched(*id),
             TopologyCommand::MigrationDone { id, aborted } => self.migration_done(*id, *aborted),
@@ -574,10 +590,26 @@ impl Topology {
         Ok(TopologyReply::Done)
     }
 
-    fn update_settings(&mut self, settings: Settings) -> CommandResult {
-        if settings.replicas == 0 || settings.move_rate == Some(0) {
-            return reject("--replicas and --move-rate cannot be 0", "use a value of at least 1");
-        }
+    fn update_settings(&mut self, change: SettingsChange) -> CommandResult {
+        let settings = match change {
+            SettingsChange::Operator(change) => {
+                if change.replicas.is_some_and(|replicas| !(1..=MAX_REPLICAS).contains(&replicas)) {
+                    return reject(
+                        "`replicas` is out of range",
+                        format!("use a value from 1 to {MAX_REPLICAS}"),
+                    );
+                }
+                if change.dead_after_ms.is_some_and(|millis| millis < MIN_DEAD_AFTER_MS) {
+                    return reject(
+                        "`dead_after_ms` is too short",
+                        format!("use at least {MIN_DEAD_AFTER_MS}"),
+                    );
+                }
+                self.settings.with(change)
+            }
+            SettingsChange::NotifyFlags(notify_flags) => Settings { notify_flags, ..self.settings },
+            SettingsChange::FinishRestore => Settings { awaits_restore: false, ..self.settings },
+        };
         self.epoch += u64::from(self.settings != settings);
         self.settings = settings;
         Ok(TopologyReply::Done)

@@ -193,14 +193,18 @@ fn foreign_unknown_and_conflicting_workers_are_rejected() {
     );
 }
 
+fn set_replicas(replicas: u32) -> TopologyCommand {
+    let change = ClusterSettings { replicas: Some(replicas), ..ClusterSettings::default() };
+    TopologyCommand::UpdateSettings(SettingsChange::Operator(change))
+}
+
 #[test]
 fn new_worker_joins_an_undersized_group() {
     let mut topology = topology();
-    let settings = |replicas| TopologyCommand::UpdateSettings(Settings { replicas, ..Settings::default() });
-    assert_rejected(run(&mut topology, &settings(0)), "at least 1");
-    assert_eq!(run(&mut topology, &settings(2)), Ok(TopologyReply::Done));
+    assert_rejected(run(&mut topology, &set_replicas(0)), "from 1 to 7");
+    assert_eq!(run(&mut topology, &set_replicas(2)), Ok(TopologyReply::Done));
     let epoch = topology.epoch;
-    assert_eq!(run(&mut topology, &settings(2)), Ok(TopologyReply::Done));
+    assert_eq!(run(&mut topology, &set_replicas(2)), Ok(TopologyReply::Done));
     assert_eq!(topology.epoch, epoch);
     assert_eq!(register(&mut topology, request("a", 3001, 1), &[]), Ok((0, 0, 1, true)));
     assert_eq!(register(&mut topology, request("b", 3002, 1), &[]), Ok((1, 0, 0, false)));
@@ -208,7 +212,7 @@ fn new_worker_joins_an_undersized_group() {
     // Group 2 owns no slots yet and needs as many members as the other groups to receive any.
     assert_eq!(register(&mut topology, request("d", 3004, 1), &[]), Ok((3, 2, 0, false)));
     assert_eq!(register(&mut topology, request("e", 3005, 1), &[]), Ok((4, 4, 0, true)));
-    run(&mut topology, &settings(3)).unwrap();
+    run(&mut topology, &set_replicas(3)).unwrap();
     assert_eq!(register(&mut topology, request("f", 3006, 1), &[]), Ok((5, 0, 0, false)));
     let drain = TopologyCommand::DrainGroup { group: 2, undo: false };
     run(&mut topology, &drain).unwrap();
@@ -550,11 +554,11 @@ fn topology_serialization_is_stable() {
     register_master(&mut topology, master("o", 3010), &[0]).unwrap();
     run(
         &mut topology,
-        &TopologyCommand::UpdateSettings(Settings {
-            replicas: 3,
-            dead_after_ms: 5000,
-            ..Settings::default()
-        }),
+        &TopologyCommand::UpdateSettings(SettingsChange::Operator(ClusterSettings {
+            replicas: Some(3),
+            dead_after_ms: Some(5000),
+            ..ClusterSettings::default()
+        })),
     )
     .unwrap();
     run(
@@ -615,8 +619,8 @@ fn command_serialization_is_stable() {
         ),
         (TopologyCommand::SetMasterDead { index: 1, dead: true }, r#"{"SetMasterDead":{"index":1,"dead":true}}"#.into()),
         (
-            TopologyCommand::UpdateSettings(Settings::default()),
-            r#"{"UpdateSettings":{"replicas":1,"dead_after_ms":600000,"rebalance":true,"move_rate":null,"notify_flags":0,"awaits_restore":false}}"#.into(),
+            set_replicas(3),
+            r#"{"UpdateSettings":{"Operator":{"replicas":3,"dead_after_ms":null,"rebalance":null,"move_rate":null}}}"#.into(),
         ),
         (
             TopologyCommand::StartMigration {
@@ -705,9 +709,7 @@ fn any_command() -> impl Strategy<Value = TopologyCommand> {
         1 => prop::option::of(
             any::<bool>().prop_map(|accept_fewer_copies| RebalanceOptions { accept_fewer_copies })
         ).prop_map(TopologyCommand::Rebalance),
-        1 => (0..4u32).prop_map(|replicas| {
-            TopologyCommand::UpdateSettings(Settings { replicas, ..Settings::default() })
-        }),
+        1 => (0..4u32).prop_map(set_replicas),
     ]
 }
 

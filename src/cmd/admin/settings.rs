@@ -1,6 +1,7 @@
 //! `catstore settings`: shows and changes the settings that apply to the whole cluster.
 
 use crate::api::ClusterSettings;
+use crate::cluster::topology::MAX_REPLICAS;
 use crate::cmd::options::{ClientArgs, parse_dead_after, parse_move_rate};
 use crate::cmd::terminal::output;
 use crate::encoding::text;
@@ -10,7 +11,7 @@ use crate::error::Result;
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Let workers that are started without --clone form groups of this size
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=7))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_REPLICAS)))]
     replicas: Option<u32>,
     /// Replace a voter with a live learner after the voter has been down this long
     #[arg(long, value_name = "TIME", value_parser = parse_dead_after)]

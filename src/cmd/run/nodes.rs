@@ -4,6 +4,7 @@ use super::demo;
 use crate::api::ClusterSettings;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
+use crate::cluster::topology::MAX_REPLICAS;
 use crate::cmd::options::{
     NodeArgs, masters_or_default, parse_dead_after, parse_duration, parse_move_rate, parse_name, parse_peer,
     parse_size,
@@ -134,7 +135,7 @@ pub struct WorkerArgs {
 struct SettingsArgs {
     /// Let workers that are started without --clone form groups of this size [default: 1]
     #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=7))]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_REPLICAS)))]
     replicas: Option<u32>,
     /// Replace a voter with a live learner after the voter has been down this long [default: 10m]
     #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_dead_after)]

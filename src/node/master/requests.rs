@@ -13,7 +13,7 @@ use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterReply, RegisterRequest};
 use crate::cluster::planning;
 use crate::cluster::topology::{
-    GroupHealth, RebalanceOptions, Settings, Topology, TopologyCommand, TopologyReply,
+    GroupHealth, RebalanceOptions, SettingsChange, Topology, TopologyCommand, TopologyReply,
 };
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
@@ -348,16 +348,11 @@ fn cluster_mismatch(master: &Master, data: &str, worker: &str, theirs: &str, our
 /// Changes the settings, and returns the version of the topology that has them.
 pub async fn change_settings(
     master: &Master,
-    change: impl FnOnce(&mut Settings),
+    change: SettingsChange,
     deadline: Instant,
 ) -> Result<(u64, u64)> {
     let leader = LeadingMaster::new(master, deadline)?;
-    let current = leader.master.topology().settings;
-    let mut settings = current;
-    change(&mut settings);
-    if settings != current {
-        leader.change(TopologyCommand::UpdateSettings(settings)).await?;
-    }
+    leader.change(TopologyCommand::UpdateSettings(change)).await?;
     Ok(leader.master.topology().version())
 }
 
@@ -367,7 +362,7 @@ pub async fn configure(
     change: ClusterSettings,
     deadline: Instant,
 ) -> Result<ClusterSettings> {
-    change_settings(master, |settings| *settings = settings.with(change), deadline).await?;
+    change_settings(master, SettingsChange::Operator(change), deadline).await?;
     if change.rebalance == Some(false) {
         cancel_rebalance(&LeadingMaster::new(master, deadline)?).await?;
     }

@@ -6,6 +6,7 @@ use crate::api::{BackupView, ClusterView, MasterStatus, WorkerReport};
 use crate::backoff::Backoff;
 use crate::clock::{self, Instant};
 use crate::cluster::messages::RecoveryReport;
+use crate::cluster::topology::SettingsChange;
 use crate::error::{Error, ErrorCode, Result, RetryAdvice};
 use crate::kv::NotifyFlags;
 use crate::kv::dump::export;
@@ -279,16 +280,12 @@ async fn execute(
         }
         AdminRequest::Drain(request) => json(&requests::drain(&*node.master()?, request, deadline).await?),
         AdminRequest::SetNotifications(flags) => json(
-            &requests::change_settings(&*node.master()?, |settings| settings.notify_flags = flags, deadline)
+            &requests::change_settings(&*node.master()?, SettingsChange::NotifyFlags(flags), deadline)
                 .await?,
         ),
         AdminRequest::FinishRestore => {
-            let version = requests::change_settings(
-                &*node.master()?,
-                |settings| settings.awaits_restore = false,
-                deadline,
-            )
-            .await?;
+            let version =
+                requests::change_settings(&*node.master()?, SettingsChange::FinishRestore, deadline).await?;
             node.push.spread_settings(version).await;
             Ok(AdminResponse::NoContent)
         }

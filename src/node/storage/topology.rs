@@ -150,7 +150,8 @@ impl StateMachine for TopologyMachine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::topology::Settings;
+    use crate::api::ClusterSettings;
+    use crate::cluster::topology::SettingsChange;
     use proptest::prelude::*;
 
     #[test]
@@ -160,7 +161,8 @@ mod tests {
             let topology = applied.clone();
             let space = DiskAdmission::default();
             let mut batch = TopologyBatch { applied: &applied, topology, clock: 7, space };
-            let command = TopologyCommand::UpdateSettings(Settings { replicas, ..Settings::default() });
+            let change = ClusterSettings { replicas: Some(replicas), ..ClusterSettings::default() };
+            let command = TopologyCommand::UpdateSettings(SettingsChange::Operator(change));
             batch.evaluate(&command, Effort::Light).unwrap().unwrap();
             batch.finish().unwrap()
         };

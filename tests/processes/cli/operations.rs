@@ -178,6 +178,32 @@ fn settings_outlast_a_restart_with_other_options() {
 }
 
 #[test]
+fn concurrent_changes_of_different_settings_all_take_effect() {
+    let env = TestEnv::new();
+    let server = env.server(&[]);
+    let change = |body: String| {
+        server.request(
+            "POST",
+            "/admin/settings",
+            &[("Content-Type", "application/json")],
+            Some(body.as_bytes()),
+        )
+    };
+    for round in 1..=7 {
+        let millis = round * 60_000;
+        std::thread::scope(|scope| {
+            scope.spawn(|| change(format!(r#"{{"replicas":{round}}}"#)).assert_status(200));
+            scope.spawn(|| change(format!(r#"{{"dead_after_ms":{millis}}}"#)).assert_status(200));
+        });
+        for bad in [r#"{"replicas":8}"#, r#"{"replicas":1,"dead_after_ms":0}"#] {
+            change(bad.to_owned()).assert_status(409);
+        }
+        let settings = change("{}".to_owned()).json();
+        assert!(settings["replicas"] == round && settings["dead_after_ms"] == millis, "{settings}");
+    }
+}
+
+#[test]
 fn verb_after_an_option_is_not_taken_for_a_file() {
     let env = TestEnv::new();
     let stderr = env.run(&["backup", "--master", "1", "end"]).assert_exit(2).stderr;

@@ -121,8 +121,7 @@ fn group_is_drained_and_dissolved() {
         register(&mut topology, request("a", 3001, 2), &[]),
         "start a new worker with a new --data",
     );
-    let settings = Settings { replicas: 2, ..Settings::default() };
-    run(&mut topology, &TopologyCommand::UpdateSettings(settings)).unwrap();
+    run(&mut topology, &set_replicas(2)).unwrap();
     assert_eq!(
         register(&mut topology, request("d", 3001, 1), &[]),
         Ok((3, 1, 0, false)),
@@ -181,6 +180,4 @@ fn rebalance_request_is_set_and_cleared() {
     assert_eq!((topology.requested_rebalance, topology.epoch), (options, epoch));
     run_done(&mut topology, TopologyCommand::Rebalance(None)).unwrap();
     assert_eq!(topology.requested_rebalance, None);
-    let zero_rate = Settings { move_rate: Some(0), ..Settings::default() };
-    assert_rejected(run(&mut topology, &TopologyCommand::UpdateSettings(zero_rate)), "at least 1");
 }
