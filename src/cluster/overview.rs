@@ -29,11 +29,12 @@ pub fn is_settled(status: &MasterStatus) -> bool {
 }
 
 /// Builds the status of `group`, which owns `slots`. `workers` must be sorted by index. `settled_epoch` is the
-/// epoch of the topology, unless the group takes part in a migration.
+/// epoch of the topology, unless the group takes part in a migration. `replicas` is the cluster's setting.
 pub fn group_status(
     group: &GroupView,
     slots: &SlotSet,
     settled_epoch: Option<u64>,
+    replicas: u32,
     workers: &[WorkerStatus],
 ) -> GroupStatus {
     let find = |index| workers.get(workers.binary_search_by_key(&index, |worker| worker.index).ok()?);
@@ -53,9 +54,12 @@ pub fn group_status(
     let with_size = reports(true).filter(|report| report.keys.is_some());
     let size_report = with_size.max_by_key(|report| (Some(report.index) == leader, report.applied));
     let leader_report = reports(true).find(|report| Some(report.index) == leader);
+    // A promotion or a reset leaves one member, but the group is meant to have more.
     let members_ever = members.len() + group.removed.len();
     let expected_members = match leader_report {
-        Some(report) if group.incarnation > 1 => report.peers.clamp(members.len(), members_ever),
+        Some(report) if group.incarnation > 1 => {
+            report.peers.max(replicas as usize).clamp(members.len(), members_ever)
+        }
         _ => members.len(),
     };
     let assessment = Assessment {
@@ -515,7 +519,7 @@ mod tests {
                 report.voters = vec![0, 1, 2];
                 report.leader = leader;
             }
-            let status = group_status(&group, &SlotSet::all(), None, &workers);
+            let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
             (status.state, status.advice.is_empty())
         };
         assert_eq!(
@@ -538,7 +542,7 @@ mod tests {
             // In the second case, the group has never had three servers.
             for (removed, state) in [(vec![1, 2], GroupState::Degraded), (vec![1], GroupState::Healthy)] {
                 group.removed = removed;
-                let status = group_status(&group, &SlotSet::all(), None, &workers);
+                let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
                 assert_eq!(status.state, state, "{}", status.fault_tolerance);
             }
         }
@@ -641,20 +645,21 @@ mod tests {
         workers[3].report.as_mut().unwrap().incarnation = 7;
         let view = |index| MemberView { index, ..MemberView::default() };
         let group = GroupView::new(0, None, (0..4).map(view).collect());
-        let status = group_status(&group, &SlotSet::all(), None, &workers);
+        let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
         assert_eq!((status.leader, status.keys), (Some(1), Some(9)));
         assert_eq!((status.voters.as_slice(), status.learners.as_slice()), (&[0, 1, 2][..], &[3][..]));
         assert_eq!(status.fault_tolerance, "tolerates 1 failure among 3 voters");
         let mut crowded = workers.clone();
         crowded[2].entry.location.host = "h0".into();
-        let describe =
-            |workers: &[WorkerStatus]| group_status(&group, &SlotSet::all(), None, workers).fault_tolerance;
+        let describe = |workers: &[WorkerStatus]| {
+            group_status(&group, &SlotSet::all(), None, 1, workers).fault_tolerance
+        };
         assert_eq!(describe(&crowded), "tolerates 1 failure among 3 voters, but not the loss of host h0");
         crowded.iter_mut().for_each(|worker| worker.entry.location.zone = Some("a".into()));
         assert!(describe(&crowded).ends_with("but not the loss of zone a"));
         workers[1].report.as_mut().unwrap().outgoing_voters = vec![0, 2, 3];
         assert!(
-            group_status(&group, &SlotSet::all(), None, &workers)
+            group_status(&group, &SlotSet::all(), None, 1, &workers)
                 .fault_tolerance
                 .starts_with("membership change")
         );
@@ -662,11 +667,11 @@ mod tests {
         // After the leader fails, a follower still reports it as the leader, and the last configuration that the
         // failed leader reported is still the most recent one.
         workers[1].alive = Some(false);
-        let status = group_status(&group, &SlotSet::all(), None, &workers);
+        let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
         assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
         assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
         workers.iter_mut().for_each(|worker| worker.alive = Some(false));
-        assert_eq!(group_status(&group, &SlotSet::all(), None, &workers).keys, None);
+        assert_eq!(group_status(&group, &SlotSet::all(), None, 1, &workers).keys, None);
     }
 
     #[test]

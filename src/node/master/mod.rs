@@ -621,6 +621,7 @@ fn group_statuses(topology: &Topology, workers: &[WorkerStatus], obstacles: &[Ob
             group,
             &topology.slots.slots_of(group.group),
             topology.migration_of(group.group).is_none().then_some(topology.epoch),
+            topology.settings.replicas,
             workers,
         )
     });
