@@ -21,6 +21,10 @@ const STALE_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a recovered master may take to hear from the workers.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// A survivor without a quorum may not know whether its group is archived.
+const BACKUP_WARNING: &str = "if you have a continuous backup, stop the group's applications first: restoring the lost writes \
+                              afterwards would overwrite newer ones";
+
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
 pub struct ClearArgs {
@@ -191,6 +195,7 @@ impl PromoteArgs {
             output::eprint_line(data_loss_warning(&view, &plan));
         }
         if plan.incarnation.is_none() && !self.accept_data_loss {
+            output::eprint_line(BACKUP_WARNING);
             let error = self.nothing_changed();
             if self.json {
                 output::write_json(&PromotionPreview {
@@ -218,7 +223,7 @@ impl PromoteArgs {
         self.print(&done, format!("group {} is available again, with the data of {label}", done.group))?;
         if has_backup {
             output::eprint_line(
-                "once the archiver has resumed, `catstore restore list` says whether the backup has later \
+                "before you start the applications, run `catstore restore list`, which says whether the backup has later \
                  writes, and how to bring them back",
             );
         }
@@ -249,6 +254,7 @@ impl PromoteArgs {
             "a server that is only cut off must be stopped, or the writes that it accepts will be lost",
         );
         if !self.accept_data_loss {
+            output::eprint_line(BACKUP_WARNING);
             return Err(self.nothing_changed());
         }
         let waiting = || {
@@ -296,7 +302,7 @@ fn data_loss_warning(view: &ClusterView, plan: &PromoteReply) -> String {
     let PromoteReply { group, index, data_loss, removed, .. } = plan;
     let removals = removed.iter().map(|index| match member::server_name(view, *index) {
         Some(name) => {
-            format!("{name} will rejoin by itself, and keep any old data aside while its disk has room")
+            format!("if {name} returns, it will rejoin by itself, and keep any old data aside while its disk has room")
         }
         None => format!("worker {index} will be removed permanently"),
     });

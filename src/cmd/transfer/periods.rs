@@ -2,6 +2,8 @@
 
 use super::source::OpenRepository;
 use crate::api::SlotSet;
+use crate::client::Client;
+use crate::clock::wall_clock_ms;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
 use crate::encoding::text;
@@ -9,6 +11,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::repository::branches;
 use crate::transfer::repository::catalog::{Catalog, LATEST};
 use crate::transfer::repository::objects::Objects;
+use crate::transfer::repository::recent;
 use std::path::PathBuf;
 
 /// Arguments of `catstore restore list`.
@@ -36,8 +39,28 @@ impl Args {
             }
             None => {
                 let client = self.client.connect_patiently()?;
-                list(&OpenRepository::open(None, Some(&client), &self.client)?.objects, self.branch)
+                let repository = OpenRepository::open(None, Some(&client), &self.client)?;
+                self.wait_for_archiver(&repository.objects, &client);
+                list(&repository.objects, self.branch)
             }
+        }
+    }
+
+    /// Right after a promotion, the repository does not show it yet, and the list would suggest that nothing was lost.
+    fn wait_for_archiver(&self, objects: &Objects, client: &Client) {
+        let now = wall_clock_ms();
+        let slots = SlotSet::all();
+        let report = |line: &str| output::eprint_line(line);
+        // The list itself reports a damaged repository, and can show several branches.
+        let Ok(catalog) = recent::read_catalog(objects, self.branch, Some(client), Some(now), &slots, report)
+        else {
+            return;
+        };
+        if catalog.periods(&slots).last().is_some_and(|period| *period.end() < now) {
+            output::eprint_line(
+                "warning: the archiver has not caught up, so a recent promotion or reset may be missing below; \
+                 repeat this command when it has",
+            );
         }
     }
 }

@@ -170,8 +170,9 @@ impl Catalog {
             return Ok(());
         }
         let events: Vec<String> = losses.iter().map(Loss::describe).collect();
-        let mut choices: Vec<String> = losses.iter().map(|loss| self.remedy(loss)).collect();
-        choices.push(format!("for the latest state as it is, add --branch {:08x}", self.branch));
+        let mut choices =
+            vec![format!("to restore or check the latest state as it is, add --branch {:08x}", self.branch)];
+        choices.extend(losses.iter().map(|loss| self.remedy(loss)));
         Err(Error::new(ErrorCode::Conflict, events.join("; ")).hint(choices.join("; ")))
     }
 
@@ -185,9 +186,12 @@ impl Catalog {
         }
         // Whatever exists after a reset is newer than the backup.
         if cause == Cause::Reset {
-            command += " --if-absent";
+            return format!("to bring back the keys of group {group} alone, run `{command} --if-absent`");
         }
-        format!("to bring back the keys of group {group} alone, run `{command}`")
+        format!(
+            "to bring back the keys of group {group} alone, run `{command}`, which overwrites later writes to those keys; if \
+             applications have written since, add --if-absent"
+        )
     }
 
     fn losses(&self, wanted: &SlotSet) -> Vec<Loss> {
