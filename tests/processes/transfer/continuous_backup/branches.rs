@@ -68,12 +68,7 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
         let mut voter = env.worker(&master);
         let mut survivor = env.worker_with(&master, &["--clone", "0"]);
         let repository = Repository::directory(&env);
-        let applied = |node: &Node| node.get("/worker").json()["applied"].as_u64();
         if is_behind {
-            archive(&repository, &master, &[]);
-            wait_until("the survivor knows the repository", || {
-                (applied(&survivor) == applied(&voter)).then_some(())
-            });
             survivor.stop();
         }
         master.put("late", "value");
@@ -82,6 +77,7 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
             voter.kill();
             survivor.restart();
         } else {
+            let applied = |node: &Node| node.get("/worker").json()["applied"].as_u64();
             wait_until("the survivor has everything", || {
                 (applied(&survivor) == applied(&voter)).then_some(())
             });
@@ -90,7 +86,7 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
         wait_until("the survivor is promoted", || {
             (env.run_at(&master, &["promote", "1", "--accept-data-loss"]).code == 0).then_some(())
         });
-        if is_behind {
+        if !is_behind {
             // Before the archiver has seen the promotion, the list must not suggest that nothing was lost.
             let early = env.run_at(&master, &["restore", "list"]).assert_exit(0);
             assert!(early.stderr.contains("has not caught up"), "{early:?}");
