@@ -347,6 +347,10 @@ impl Assessment<'_> {
             (Degraded, "membership change in progress; a failure may make the group unavailable".to_owned())
         } else if let [only] = self.voters {
             match self.candidate().map(WorkerStatus::argument) {
+                // A group that is still being repaired needs no promotion.
+                Some(_) if !is_complete => {
+                    (available, format!("single voter: if {} fails, writes stop", label(*only)))
+                }
                 Some(other) => (
                     available,
                     format!(
