@@ -24,7 +24,7 @@ const ROWS_PER_WORD: usize = 4;
 const BITS_PER_ROW: u32 = 5;
 
 /// A set of rows with no false negatives and a false-positive rate below 2%.
-pub(super) struct BloomFilter {
+pub(crate) struct BloomFilter {
     layers: [OnceLock<Layer>; 4],
     /// Maximum size of a layer, in bytes.
     max_layer_bytes: usize,
@@ -43,7 +43,7 @@ struct Layer {
 impl BloomFilter {
     /// Creates an empty filter whose layers take at most `max_layer_bytes` each. It does not report any row as
     /// absent until [`BloomFilter::mark_complete`] is called.
-    pub(super) fn new(max_layer_bytes: usize) -> BloomFilter {
+    pub(crate) fn new(max_layer_bytes: usize) -> BloomFilter {
         BloomFilter {
             layers: Default::default(),
             max_layer_bytes,
@@ -54,7 +54,7 @@ impl BloomFilter {
     }
 
     /// Declares that all existing rows have been inserted.
-    pub(super) fn mark_complete(&self) {
+    pub(crate) fn mark_complete(&self) {
         // Release ordering publishes the earlier inserts to every thread that sees the flag.
         self.complete.store(true, Release);
     }
@@ -70,7 +70,7 @@ impl BloomFilter {
     }
 
     /// Inserts a row. Must be called before the row becomes visible to readers.
-    pub(super) fn insert(&self, row: &[u8]) {
+    pub(crate) fn insert(&self, row: &[u8]) {
         let hash = self.hasher.hash_one(row);
         if self.is_full() || self.layers().any(|layer| layer.may_contain(hash)) {
             return;
@@ -95,7 +95,7 @@ impl BloomFilter {
     }
 
     /// Returns `true` only if `row` was never inserted.
-    pub(super) fn is_definitely_absent(&self, row: &[u8]) -> bool {
+    pub(crate) fn is_definitely_absent(&self, row: &[u8]) -> bool {
         self.is_complete() && !self.is_full() && {
             let hash = self.hasher.hash_one(row);
             !self.layers().any(|layer| layer.may_contain(hash))

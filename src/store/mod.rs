@@ -114,7 +114,7 @@ pub mod doubles;
 mod fs_util;
 pub(crate) use fs_util::CORRUPTION_HINT;
 pub use fs_util::{read_checksummed, verify_checksummed, volume_size, write_checksummed};
-mod bloom;
+pub(crate) mod bloom;
 pub mod data_dir;
 pub mod gc;
 pub mod generation;

@@ -10,6 +10,7 @@ use crate::kv::model::entry::{Flush, UndoTag, encoding_error};
 use crate::kv::model::is_staging_key;
 use crate::kv::txn::is_expired;
 use crate::kv::types::export::key_type;
+use crate::store::bloom::BloomFilter;
 use crate::store::keys;
 use crate::store::record::decode_meta;
 use crate::store::scratch::ScratchState;
@@ -18,6 +19,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::path::Path;
+
+/// The largest layer of [`Marks::written_later`], in bytes. That is enough for four million keys.
+const MAX_FILTER_BYTES: usize = 8 << 20;
 
 /// A deletion that may be the ordinary work of an application, such as a finished job or a released lock.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -168,6 +172,8 @@ pub struct Marks {
     undone_elements: HashSet<u128>,
     flushes: Flushes,
     later_flushes: Flushes,
+    /// The keys that have an event after the window. Most have none, and their marks need not be read again.
+    written_later: BloomFilter,
     /// The number of changed keys in each slot.
     counts: Vec<u64>,
 }
@@ -175,12 +181,15 @@ pub struct Marks {
 impl Marks {
     pub fn new(dir: &Path, own: UndoTag) -> Result<Marks> {
         let rows = ScratchState::create(dir)?;
+        let written_later = BloomFilter::new(MAX_FILTER_BYTES);
+        written_later.mark_complete();
         Ok(Marks {
             rows,
             own,
             undone_elements: HashSet::new(),
             flushes: Flushes::new(),
             later_flushes: Flushes::new(),
+            written_later,
             counts: vec![0; SLOT_COUNT.into()],
         })
     }
@@ -312,6 +321,7 @@ impl Marks {
             return Ok(());
         }
         mark.add_later(event, self.own);
+        self.written_later.insert(event.key);
         self.put(event.key, mark)
     }
 
@@ -333,7 +343,14 @@ impl Marks {
         !self.undone_elements.is_empty() && self.undone_elements.contains(&element_hash(key, name))
     }
 
+    /// Returns what has happened since the window to `key`, which the window has changed.
     pub fn since(&self, key: &[u8]) -> Result<Since> {
+        let flush = self.later_flushes.last(slot(key));
+        // A flush cannot touch a key that the window has deleted, unless a later event has brought the key back.
+        let may_be_flushed = flush > 0 && !self.own.is_of_deletions;
+        if !may_be_flushed && self.written_later.is_definitely_absent(key) {
+            return Ok(Since::default());
+        }
         let mark = self.get(key)?.unwrap_or_default();
         let mut since = mark.since;
         if mark.client_version > mark.undo_version {
@@ -342,7 +359,6 @@ impl Marks {
         }
 
         // A flush does not name its keys.
-        let flush = self.later_flushes.last(slot(key));
         let was_present = !mark.is_removed && self.flushes.last(slot(key)) <= mark.last_version;
         since.is_touched |= was_present && flush > mark.last_version;
         since.is_deleted |= since.is_touched && flush > mark.version;
