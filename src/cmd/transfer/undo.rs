@@ -282,8 +282,8 @@ impl Args {
              and start a second worker on the URL that the first command prints:\n  \
              catstore database create {copy}{}\n  \
              {} --at {} --db {database} --into-db {copy}\n\
-             Do that instead of this undo, which can mix up old and new jobs, and run some twice. If no key above belongs\n\
-             to the queue, do both. Otherwise repeat this undo for the other keys, such as sessions, with --prefix PREFIX.\n",
+             Do that instead of this undo, which can mix up old and new jobs, and run some twice. For keys that are not part\n\
+             of the queue, such as sessions, repeat this undo with --prefix PREFIX.\n",
             self.client.as_options(),
             self.command_line("restore"),
             format_time(deleted_at.unwrap_or(window.start()))
