@@ -32,6 +32,21 @@ impl Stored {
     fn new(meta: Meta, body: Body) -> Stored {
         Stored { meta, body, keeps_rows: false }
     }
+
+    /// Decodes the contents of `row`, in the form in which the store returns them.
+    #[inline]
+    pub fn decode(row: &[u8], mut encoded: Bytes) -> Result<Stored, Failure> {
+        let (mut meta, offset) = record::decode_meta(&encoded)?;
+        let body = if std::mem::take(&mut meta.indirect) {
+            Body::Indirect { row: row.to_vec(), record: encoded }
+        } else if meta.chunks.is_some() {
+            Body::Inline(Blob::default())
+        } else {
+            encoded.advance(offset);
+            Body::Inline(Blob(encoded))
+        };
+        Ok(Stored::new(meta, body))
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -183,7 +198,7 @@ impl Txn<'_> {
             let meta = Meta { size: value.len() as u64, ..record::decode_meta(header)?.0 };
             Ok(Some(Stored::new(meta, Body::Inline(value))))
         };
-        let (row, mut encoded) = match self.overlay.get(row) {
+        let (row, encoded) = match self.overlay.get(row) {
             None => match self.view().get_shared(row)? {
                 Some(encoded) => (row, encoded),
                 None => return Ok(None),
@@ -194,16 +209,7 @@ impl Txn<'_> {
             Some(Contents::Value { header, value }) => return with_value(header, value.to_vec().into()),
             Some(Contents::LargeValue { header, value }) => return with_value(header, value.clone()),
         };
-        let (mut meta, offset) = record::decode_meta(&encoded)?;
-        let body = if std::mem::take(&mut meta.indirect) {
-            Body::Indirect { row: row.to_vec(), record: encoded }
-        } else if meta.chunks.is_some() {
-            Body::Inline(Blob::default())
-        } else {
-            encoded.advance(offset);
-            Body::Inline(Blob(encoded))
-        };
-        Ok(Some(Stored::new(meta, body)))
+        Stored::decode(row, encoded).map(Some)
     }
 
     /// Reads and verifies the value of a record that is not chunked.

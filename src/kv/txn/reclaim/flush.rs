@@ -10,7 +10,9 @@ use crate::api::slots::{HASH_SLOT_COUNT, database_slots, slot, split_database};
 use crate::kv::model::entry::{Change, Flush, FlushCause, Instruction};
 use crate::kv::model::{Failure, Floor, KeyCount, first_slot};
 use crate::kv::txn::Txn;
-use crate::store::{keys, record};
+use crate::kv::txn::records::Stored;
+use crate::store::keys;
+use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
@@ -21,7 +23,8 @@ const MIN_COMPACTED_BYTES: u64 = 1 << 20;
 
 /// What the sweep has found among some records.
 struct SweptPage {
-    dead_rows: Vec<Vec<u8>>,
+    /// By their keys. Looking them up again would be slow, and would push live rows out of the cache.
+    dead: Vec<(Vec<u8>, Stored)>,
     /// The row at which to continue, unless the lap is complete.
     next: Option<Vec<u8>>,
 }
@@ -48,7 +51,9 @@ impl Txn<'_> {
         // The entry has the flush before all rows of its transaction, where an earlier write would look like a later one.
         let written = self.overlay.pending_rows().filter(|row| keys::record_key(row).is_some_and(is_flushed));
         for row in written.map(<[u8]>::to_vec).collect::<Vec<_>>() {
-            self.remove_dead_record(&row)?;
+            if let Some((key, stored)) = keys::record_key(&row).zip(self.load(&row)?) {
+                self.remove_dead_record(key, &stored)?;
+            }
         }
         let slots = self.slots().assigned_slots();
         self.push_instruction(Instruction::Flush(Box::new(Flush { cause, counts, slots, version })));
@@ -110,10 +115,10 @@ impl Txn<'_> {
         let mut allowance = self.config().step_rows;
         while self.count_of(database).dead > 0 {
             let limit = PAGE_ROWS.min(allowance);
-            let SweptPage { dead_rows, next } =
+            let SweptPage { dead, next } =
                 self.find_dead_records(database, &cursor.unwrap_or_default(), limit)?;
-            for row in dead_rows {
-                self.remove_dead_record(&row)?;
+            for (key, stored) in dead {
+                self.remove_dead_record(&key, &stored)?;
             }
             cursor = next;
             allowance -= limit;
@@ -140,14 +145,15 @@ impl Txn<'_> {
 
     /// Reads up to `limit` records of `database` from the row `from` on.
     fn find_dead_records(&self, database: u8, from: &[u8], limit: usize) -> Result<SweptPage, Failure> {
-        let mut dead_rows = Vec::new();
+        let mut dead = Vec::new();
         let mut examined = 0;
         let mut next = None;
         for (start, end) in keys::database_ranges(database) {
             self.scan(from.max(&start), &end, |row, value| {
                 let key = keys::record_key(row).unwrap_or_default();
-                if self.control().is_dead(key, &record::decode_meta(value)?.0) {
-                    dead_rows.push(row.to_vec());
+                let stored = Stored::decode(row, Bytes::copy_from_slice(value))?;
+                if self.control().is_dead(key, &stored.meta) {
+                    dead.push((key.to_vec(), stored));
                 }
                 examined += 1;
                 if examined < limit {
@@ -160,13 +166,12 @@ impl Txn<'_> {
                 break;
             }
         }
-        Ok(SweptPage { dead_rows, next })
+        Ok(SweptPage { dead, next })
     }
 
-    fn remove_dead_record(&mut self, row: &[u8]) -> Result<(), Failure> {
-        let Some((key, stored)) = keys::record_key(row).zip(self.load(row)?) else { return Ok(()) };
+    fn remove_dead_record(&mut self, key: &[u8], stored: &Stored) -> Result<(), Failure> {
         if self.serves(slot(key)) {
-            self.delete_record(key, &stored, Change::Delete)
+            self.delete_record(key, stored, Change::Delete)
         } else if self.slots().owner(slot(key)).is_none() {
             // The purge removes its chunks and members.
             self.remove_record(key, &stored.meta, None)
