@@ -302,10 +302,15 @@ impl Marks {
         slots.iter().map(|slot| self.counts[usize::from(slot)]).sum()
     }
 
-    /// Visits the changed keys of `slots` in byte order, except those that the window has left evicted.
-    pub fn for_each(&self, slots: &SlotSet, mut visit: impl FnMut(&[u8]) -> Result<()>) -> Result<()> {
+    /// Visits the changed keys of `slots` in byte order, except those that the window has left evicted. `visit` is also
+    /// told whether a flush came after the last event of the key.
+    pub fn for_each(&self, slots: &SlotSet, mut visit: impl FnMut(&[u8], bool) -> Result<()>) -> Result<()> {
         self.scan(|key, mark| {
-            if slots.contains(slot(key)) && mark.is_changed && !mark.is_evicted { visit(key) } else { Ok(()) }
+            let slot = slot(key);
+            if !slots.contains(slot) || !mark.is_changed || mark.is_evicted {
+                return Ok(());
+            }
+            visit(key, self.flushes.last(slot) > mark.last_version)
         })
     }
 

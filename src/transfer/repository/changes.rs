@@ -100,6 +100,8 @@ pub enum After<'a> {
     AsIn(&'a Snapshot),
     /// The key was deleted at this time, in Unix milliseconds.
     DeletedAt(u64),
+    /// The key is absent, because a flush has followed its last write.
+    Flushed,
 }
 
 /// Receives what a window has done.
@@ -358,9 +360,10 @@ impl Search<'_> {
         let bar =
             (self.reader.progress)("comparing", u64::MAX).with_style(style.expect("the template is valid"));
         bar.set_length(self.marks.count(slots));
-        self.marks.for_each(slots, |key| {
+        self.marks.for_each(slots, |key, is_flushed| {
             bar.inc(1);
-            visit.add_change(Changed { key, before, after: After::AsIn(after), elements: None })
+            let after = if is_flushed { After::Flushed } else { After::AsIn(after) };
+            visit.add_change(Changed { key, before, after, elements: None })
         })
     }
 

@@ -160,7 +160,11 @@ impl Visitor for Draft {
             After::AsIn(after) => {
                 self.plan.record(&Ends { key: changed.key, before: changed.before, after }, self.is_run)?
             }
-            After::DeletedAt(time) => self.plan.record_deletion(changed.before, changed.key, time)?,
+            After::DeletedAt(time) => self.plan.record_deletion(changed.before, changed.key, Some(time))?,
+            After::Flushed if self.plan.has_whole_keys() && self.plan.filter.admits(true, false) => {
+                self.plan.record_deletion(changed.before, changed.key, None)?
+            }
+            After::Flushed => None,
         };
         change.map_or(Ok(()), |change| self.push(change))
     }
@@ -275,13 +279,18 @@ impl Plan {
         }))
     }
 
-    fn record_deletion(&mut self, before: &Snapshot, key: &[u8], time: u64) -> Result<Option<KeyChange>> {
+    fn record_deletion(
+        &mut self,
+        before: &Snapshot,
+        key: &[u8],
+        deleted_at: Option<u64>,
+    ) -> Result<Option<KeyChange>> {
         let Some(state) = key_state(before, key)? else { return Ok(None) };
         Ok(Some(KeyChange {
             key: key.to_vec(),
             before: Some(self.record_key(before, key, state)?),
             value: self.record_value(before, key)?,
-            deleted_at: Some(time),
+            deleted_at,
             ..KeyChange::default()
         }))
     }
