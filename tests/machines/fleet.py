@@ -168,7 +168,7 @@ class Fleet:
         self.expect_writes()
         self.start(server)
         self.settle()
-        assert bystander("ECHO", "connected") == "connected"
+        assert bystander("ECHO", "connected") == b"connected"
 
     @step
     def restart_all(self):

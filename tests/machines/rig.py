@@ -19,7 +19,7 @@ import time
 from datetime import datetime
 from pathlib import Path
 
-from tests.harness import ROOT, Redis, run, wait_until
+from tests.harness import ROOT, Redis, ReplyError, run, wait_until
 
 DOMAIN = "fleet.test"
 BRIDGE = "10.9.0.1"
@@ -249,11 +249,11 @@ class Archiver(Host):
         wait_until("the archiver has a new base", lambda: b"a chain starts" in self.machine.log.read_bytes()[start:])
 
     def start_over(self):
-        """Starts a new repository, which a new cluster needs."""
+        """Starts a new repository, which a new cluster needs. A copy remembers the repository of its original, and asks."""
         self.process.kill()
         self.process.wait()
         shutil.rmtree(self.repository)
-        self.keep_running()
+        self.keep_running("--yes")
 
     def branch(self):
         """Returns the ID of the newest branch, which a restore asks for after a promotion or a rollback."""
@@ -351,8 +351,8 @@ class Probes(contextlib.AbstractContextManager):
                 highest += 1
                 try:
                     count = connection("INCR", key)
-                except OSError as error:
-                    highest -= "outcome unknown" not in str(error) and type(error) is OSError
+                except ReplyError as error:
+                    highest -= "outcome unknown" not in str(error)
                     raise
                 assert lowest < count <= highest, f"INCR gave {count} after {lowest}, of at most {highest}"
                 lowest = count
