@@ -12,7 +12,7 @@ mod pool;
 pub mod pools;
 mod turn;
 
-pub use offload::{MAX_INLINE_ARGUMENTS, offload};
+pub use offload::{MAX_INLINE_ARGUMENTS, SpareThread, offload};
 pub use pool::{Capacity, Pool, Reservation, full_share, is_within_share};
 pub use pools::UNCHARGED_BYTES;
 pub use turn::Turn;

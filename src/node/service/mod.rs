@@ -21,9 +21,10 @@ use super::storage::{Lifecycle, has_current_state};
 use super::worker::{migration, verify};
 use crate::api::NodeKind;
 use crate::clock::Instant;
+use crate::cluster::messages::RegisterRequest;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::limits::{GaugeGuard, blocking, offload};
+use crate::limits::{GaugeGuard, SpareThread, blocking, offload};
 use crate::node::storage::bootstrap::read_topology;
 use crate::rpc::{self, Channel, Json, Method, Peer, RpcReply, RpcRequest, TokenKey};
 use crate::telemetry::latency::micros;
@@ -265,8 +266,7 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
         }
         Method::Register => {
             let request = request.decode::<Register>()?.0;
-            let reply = requests::register(&*node.master()?, NodeKind::Worker, request, deadline).await?;
-            RpcReply::new::<Register>(&Json(reply))
+            register_worker(node, request, deadline).await?
         }
         Method::RegisterMaster => {
             let request = request.decode::<RegisterMaster>()?.0;
@@ -292,6 +292,19 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
         Method::Ready => RpcReply::new::<Ready>(&health::check(node)?),
         method => return Err(Error::new(ErrorCode::BadRequest, format!("unsupported method {method:?}"))),
     })
+}
+
+/// Registers a worker. That copies and encodes the whole topology, and thousands of workers may start at once. On the
+/// network threads, they would delay the heartbeats until live workers seemed to be down.
+async fn register_worker(node: &Node, request: RegisterRequest, deadline: Instant) -> Result<RpcReply> {
+    // Not the thread for large requests, where a client could keep a worker from starting.
+    static REGISTRATIONS: SpareThread = SpareThread::new("registrations");
+    let master = node.master()?;
+    let register = async move || {
+        let reply = requests::register(&master, NodeKind::Worker, request, deadline).await?;
+        Ok(RpcReply::new::<Register>(&Json(reply)))
+    };
+    REGISTRATIONS.run(register).await.flatten()
 }
 
 /// Describes the role `kind` of the node, or else the one that it has.
