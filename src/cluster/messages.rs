@@ -3,6 +3,7 @@
 use super::topology::{Topology, TopologyDelta};
 use crate::api::slots::SlotRange;
 use crate::api::{Location, Quarantine, WorkerReport};
+use crate::encoding::shared_json::SharedJson;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,7 +96,7 @@ pub struct HeartbeatRequest {
 }
 
 /// A master's reply to a heartbeat.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct HeartbeatReply {
     /// Identifies the contents of `leaders`, `voters` and `alive`. If it equals the tag in the request, these fields
     /// are left empty.
@@ -109,13 +110,13 @@ pub struct HeartbeatReply {
     #[serde(default)]
     pub topology_delta: Option<TopologyDelta>,
     /// The known leaders, by group ID.
-    pub leaders: BTreeMap<u32, u32>,
+    pub leaders: SharedJson<BTreeMap<u32, u32>>,
     /// The workers that are known to be voters in their groups.
     #[serde(default)]
-    pub voters: BTreeSet<u32>,
+    pub voters: SharedJson<BTreeSet<u32>>,
     /// Whether each worker is running. Workers about which this master cannot tell are omitted.
     #[serde(default)]
-    pub alive: BTreeMap<u32, bool>,
+    pub alive: SharedJson<BTreeMap<u32, bool>>,
     /// Set if the worker must give up its replica, to the reason. A server joins again unless it was drained, and
     /// any other worker exits.
     pub rejection: Option<String>,

@@ -2,4 +2,5 @@
 
 pub mod codec;
 pub mod percent;
+pub mod shared_json;
 pub mod text;

@@ -29,6 +29,7 @@ use crate::cluster::overview::{add_outcomes, critical_domains, describe_promotio
 use crate::cluster::planning::{self, GroupReports};
 use crate::cluster::reports::{apply_reports, is_still_needed};
 use crate::cluster::topology::{DeltaSource, GroupHealth, Topology, TopologyReply};
+use crate::encoding::shared_json::SharedJson;
 use crate::encoding::text::shell_quote;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
@@ -85,10 +86,13 @@ struct LastHeartbeat {
 }
 
 /// The leaders, voters and live workers, derived from the heartbeats of all workers and sent in heartbeat replies.
+///
+/// Every worker is told of every change, so the replies share their encoding. Otherwise, a large cluster could stay
+/// overloaded: slow replies make heartbeats late, and late heartbeats are further changes.
 struct Liveness {
-    leaders: BTreeMap<u32, u32>,
-    voters: BTreeSet<u32>,
-    alive: BTreeMap<u32, bool>,
+    leaders: SharedJson<BTreeMap<u32, u32>>,
+    voters: SharedJson<BTreeSet<u32>>,
+    alive: SharedJson<BTreeMap<u32, bool>>,
     /// A hash of the fields above. Masters with the same information therefore produce the same tag.
     tag: u64,
     computed_at: Instant,
@@ -415,7 +419,13 @@ impl Master {
             self.shared.routes.update_leaders(&leaders);
         }
         (&leaders, &voters, &alive).hash(&mut hasher);
-        let liveness = Liveness { leaders, voters, alive, tag: hasher.finish(), computed_at: Instant::now() };
+        let liveness = Liveness {
+            leaders: SharedJson::new(leaders),
+            voters: SharedJson::new(voters),
+            alive: SharedJson::new(alive),
+            tag: hasher.finish(),
+            computed_at: Instant::now(),
+        };
         Arc::clone(cached.insert(Arc::new(liveness)))
     }
 

@@ -7,6 +7,7 @@ use crate::clock::Instant;
 use crate::cluster::messages::{HeartbeatReply, HeartbeatRequest, RegisterRequest};
 use crate::cluster::shards::SETTLE_TIME;
 use crate::cluster::topology::{Topology, TopologyDelta};
+use crate::encoding::shared_json::SharedJson;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::peers::endpoints::NewerTopology;
 use crate::node::shared::known_addresses::{self, KnownAddresses};
@@ -59,9 +60,9 @@ pub struct Heartbeat {
 #[derive(Default)]
 struct ReceivedLiveness {
     tag: Option<u64>,
-    leaders: BTreeMap<u32, u32>,
-    voters: BTreeSet<u32>,
-    alive: BTreeMap<u32, bool>,
+    leaders: SharedJson<BTreeMap<u32, u32>>,
+    voters: SharedJson<BTreeSet<u32>>,
+    alive: SharedJson<BTreeMap<u32, bool>>,
 }
 
 impl Heartbeat {
