@@ -8,10 +8,9 @@ use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::output;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::transfer::repository::branches;
 use crate::transfer::repository::catalog::{Catalog, LATEST};
 use crate::transfer::repository::objects::Objects;
-use crate::transfer::repository::recent;
+use crate::transfer::repository::{archiver, branches, recent};
 use std::path::PathBuf;
 
 /// Arguments of `catstore restore list`.
@@ -51,8 +50,9 @@ impl Args {
         let now = wall_clock_ms();
         let slots = SlotSet::all();
         let report = |line: &str| output::eprint_line(line);
-        // The list itself reports a damaged repository, and can show several branches.
-        let Ok(catalog) = recent::read_catalog(objects, self.branch, Some(client), Some(now), &slots, report)
+        let branch = self.branch.or_else(|| archiver::session_of(client).ok().flatten());
+        // The list itself reports a damaged repository.
+        let Ok(catalog) = recent::read_catalog(objects, branch, Some(client), Some(now), &slots, report)
         else {
             return;
         };
@@ -67,20 +67,21 @@ impl Args {
 
 /// Prints `branch`, or all branches. Fails afterwards if objects are missing or damaged.
 fn list(objects: &Objects, branch: Option<u32>) -> Result<()> {
+    let all = Catalog::read_all(objects)?;
     let catalogs = match branch {
-        Some(_) => vec![Catalog::read(objects, branch, LATEST)?],
-        None => Catalog::read_all(objects)?,
+        Some(_) => &[Catalog::read(objects, branch, LATEST)?],
+        None => all.as_slice(),
     };
-    let sections: Vec<String> = catalogs.iter().map(describe).collect();
+    let sections: Vec<String> = catalogs.iter().map(|catalog| describe(catalog, &all)).collect();
     output::write(sections.join("\n").as_bytes())?;
 
-    let mut problems: Vec<_> = catalogs.into_iter().flat_map(|catalog| catalog.problems).collect();
+    let mut problems: Vec<_> = catalogs.iter().flat_map(|catalog| catalog.problems.clone()).collect();
     let Some(last) = problems.pop() else { return Ok(()) };
     problems.iter().for_each(output::eprint_line);
     Err(last)
 }
 
-fn describe(catalog: &Catalog) -> String {
+fn describe(catalog: &Catalog, all: &[Catalog]) -> String {
     let mut out = format!(
         "cluster {}, {}, branch {:08x}, kept for {}",
         text::sanitize(&text::or_dash(catalog.cluster.as_ref())),
@@ -100,6 +101,6 @@ fn describe(catalog: &Catalog) -> String {
         });
         out += &text::format_table("FROM\tTO", &[], rows);
     }
-    out.extend(catalog.events().into_iter().map(|event| event + "\n"));
+    out.extend(catalog.events(all).into_iter().map(|event| event + "\n"));
     out
 }

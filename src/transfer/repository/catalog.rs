@@ -124,7 +124,7 @@ pub struct Catalog {
     pub cluster: Option<String>,
     /// The ID of the branch, which is that of its last session.
     pub branch: u32,
-    /// Whether that ID was given, and whether a later session has taken over from it.
+    /// Whether that ID was given or must be, and whether a later session has taken over from it.
     pub(super) is_chosen: bool,
     pub(super) is_continued: bool,
     /// The branch that the cluster was restored from.

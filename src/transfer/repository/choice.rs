@@ -145,23 +145,59 @@ impl Catalog {
         warnings
     }
 
-    /// Says when and why each timeline began, apart from the first of each group, and how to get lost writes back.
-    /// Oldest first.
-    pub fn events(&self) -> Vec<String> {
+    /// Says when and why each timeline began, apart from the first of each group, and how to get lost writes back. `branches`
+    /// are all branches of the repository. Oldest first.
+    pub fn events(&self, branches: &[Catalog]) -> Vec<String> {
         let losses = self.losses(&SlotSet::all());
         let mut events = Vec::new();
         for (id, timeline) in self.timelines.iter().filter(|(id, _)| id.cause != Cause::Start) {
             let Some(first) = timeline.segments.iter().find(|segment| segment.until > 0) else { continue };
+            let mut cause = id.cause;
+            let mut remedy = losses.iter().find(|loss| loss.timeline == *id).map(|loss| self.remedy(loss));
+            if let Some(other) = self.branch_with_lost_writes(branches, *id, first.until) {
+                if cause == Cause::Recovery {
+                    cause = Cause::Promotion;
+                }
+                remedy = Some(self.suggest_restore(*id, &format!("--branch {:08x}", other.branch)));
+            }
             let time = format_time(first.until);
             let mut event =
-                format!("{time}: group {} is on timeline {}, because {}", id.group, id.number, id.cause);
-            if let Some(loss) = losses.iter().find(|loss| loss.timeline == *id) {
-                event += &format!("\n  it may lack writes that the backup has; {}", self.remedy(loss));
+                format!("{time}: group {} is on timeline {}, because {cause}", id.group, id.number);
+            if let Some(remedy) = remedy {
+                event += &format!("\n  it may lack writes that the backup has; {remedy}");
             }
             events.push(event);
         }
         events.sort();
         events
+    }
+
+    /// Returns the branch of this cluster that ended last before `timeline` began at the time `began`, if it has later
+    /// moments than this branch had by then.
+    ///
+    /// A replica that is behind may not know the archiver's last session. If it is promoted, the next session continues an
+    /// earlier one, and compares the replica only with what that one has archived.
+    fn branch_with_lost_writes<'a>(
+        &self,
+        branches: &'a [Catalog],
+        timeline: TimelineId,
+        began: u64,
+    ) -> Option<&'a Catalog> {
+        if !timeline.cause.loses_writes() && timeline.cause != Cause::Recovery {
+            return None;
+        }
+        let own_end = self.chain_ends(timeline.group).filter(|end| *end < began).max();
+        let end_of = |other: &Catalog| other.chain_ends(timeline.group).max();
+        branches
+            .iter()
+            .filter(|other| other.cluster == self.cluster)
+            .filter(|other| own_end < end_of(other) && end_of(other) < Some(began))
+            .max_by_key(|other| end_of(other))
+    }
+
+    /// Returns the last moment of each chain of `group`.
+    fn chain_ends(&self, group: u32) -> impl Iterator<Item = u64> {
+        self.chains().into_iter().filter(move |chain| chain.timeline.group == group).map(|chain| chain.until)
     }
 
     fn check_no_loss(&self, wanted: &SlotSet) -> Result<()> {
@@ -177,13 +213,17 @@ impl Catalog {
     }
 
     fn remedy(&self, loss: &Loss) -> String {
-        let TimelineId { group, cause, .. } = loss.timeline;
-        let location = shell_quote(&self.location);
-        let mut command =
-            format!("catstore restore {location} --group {group} --at {}", format_time(loss.before));
+        let mut options = format!("--at {}", format_time(loss.before));
         if self.is_chosen {
-            command += &format!(" --branch {:08x}", self.branch);
+            options += &format!(" --branch {:08x}", self.branch);
         }
+        self.suggest_restore(loss.timeline, &options)
+    }
+
+    /// Says how to get back the keys of a group from before `timeline`. `options` select that state.
+    fn suggest_restore(&self, timeline: TimelineId, options: &str) -> String {
+        let TimelineId { group, cause, .. } = timeline;
+        let command = format!("catstore restore {} --group {group} {options}", shell_quote(&self.location));
         // Whatever exists after a reset is newer than the backup.
         if cause == Cause::Reset {
             return format!("to bring back the keys of group {group} alone, run `{command} --if-absent`");
@@ -276,7 +316,12 @@ fn source_at<'a>(inventory: &'a Inventory, last: &'a ArchiverSession, time: u64)
 fn read_branches(objects: &Objects) -> Result<Vec<Catalog>> {
     let inventory = read_inventory(objects)?;
     let sessions = inventory.with_sources(&inventory.tips(None, objects)?);
-    sessions.into_iter().map(|session| inventory.catalog(session, objects)).collect()
+    // Among several branches, a suggested command must name its own.
+    let is_chosen = sessions.len() > 1;
+    sessions
+        .into_iter()
+        .map(|session| Ok(Catalog { is_chosen, ..inventory.catalog(session, objects)? }))
+        .collect()
 }
 
 fn fork_error(inventory: &Inventory, tips: &[&ArchiverSession], location: &str, time: u64) -> Error {
@@ -294,7 +339,7 @@ fn fork_error(inventory: &Inventory, tips: &[&ArchiverSession], location: &str, 
         ));
     }
     let detail =
-        format!("{location} has {} branches, because the cluster was copied or rolled back", tips.len());
+        format!("{location} has {} branches, because the cluster was copied or has lost writes", tips.len());
     Error::new(ErrorCode::Conflict, detail)
         .hint(format!("run {}, with your other options; each archiver logs its branch", choices.join(" or ")))
 }

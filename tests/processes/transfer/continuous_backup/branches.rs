@@ -101,6 +101,51 @@ fn promotion_needs_a_choice_only_if_the_backup_has_later_writes() {
     }
 }
 
+/// The survivor does not know the last archiver, so its promotion forks the repository.
+#[test]
+#[ignore = "make test-all"]
+fn list_after_a_promotion_finds_the_lost_writes_in_another_branch() {
+    for is_behind_its_branch in [false, true] {
+        let env = TestEnv::new();
+        let master = env.master();
+        let mut voter = env.worker(&master);
+        let mut survivor = env.worker_with(&master, &["--clone", "0"]);
+        let repository = Repository::directory(&env);
+        let archiver = repository.follow(&master.address(), &[]);
+        repository.catch_up();
+        if is_behind_its_branch {
+            survivor.stop();
+            master.put("earlier", "value");
+        }
+        archiver.signal(Signal::TERM);
+        archiver.assert_exit(0);
+        if !is_behind_its_branch {
+            let applied = |node: &Node| node.get("/worker").json()["applied"].as_u64();
+            wait_until("the survivor has everything", || {
+                (applied(&survivor) == applied(&voter)).then_some(())
+            });
+            survivor.stop();
+        }
+        master.put("late", "value");
+        archive(&repository, &master, &[]);
+        voter.kill();
+        survivor.restart();
+        wait_until("the survivor is promoted", || {
+            (env.run_at(&master, &["promote", "1", "--accept-data-loss"]).code == 0).then_some(())
+        });
+
+        let _archiver = repository.follow(&master.address(), &[]);
+        let list = wait_until("the list shows the promotion", || {
+            let list = env.run_at(&master, &["restore", "list"]).assert_exit(0).text();
+            list.contains("timeline 2").then_some(list)
+        });
+        assert!(list.contains("may lack writes") && !list.contains("every archived write"), "{list}");
+        assert!(master.value("late").is_none());
+        follow_advice(&repository, &list, 0, &master);
+        master.assert_value("late", "value");
+    }
+}
+
 #[test]
 #[ignore = "make test-all"]
 fn clone_and_original_get_a_branch_each() {
