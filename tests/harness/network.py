@@ -24,7 +24,10 @@ def isolate():
     Path("/run/resolv.conf").write_text("nameserver 127.0.0.1\n")
     for name in ["hosts", "resolv.conf"]:
         run("mount", "--bind", f"/run/{name}", f"/etc/{name}")
-    run("ip", "-batch", "-", input="link set lo up\nlink add switch up type bridge\naddress add 10.9.0.1/16 dev switch")
+    run("ip", "link", "set", "lo", "up")
+    # A bridge without an address borrows that of a port. Removing that machine would cut the others off from the test.
+    run("ip", "link", "add", "switch", "address", "02:00:00:00:00:01", "up", "type", "bridge")
+    run("ip", "address", "add", "10.9.0.1/16", "dev", "switch")
 
 
 def _set_namespace(file):
