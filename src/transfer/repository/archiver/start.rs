@@ -54,16 +54,13 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     let session = session::plan(&settings, &inventory, &view.cluster, &hold)?;
     let catalog = inventory.catalog(&session, objects)?;
 
-    // Archivers on several machines may have got this far. The inventory is outdated if one of them has run meanwhile.
-    if take_lease(client, first, HoldCommand { archiver: id, action: HoldAction::Renew })?.session
-        != last_session
-    {
-        send(client, first, HoldCommand { archiver: id, action: HoldAction::Pause })?;
-        return Err(Error::new(ErrorCode::Conflict, "another archiver has just run for this cluster")
-            .hint("try again"));
-    }
+    // Archivers on several machines may have got this far.
+    take_lease_unless_overtaken(client, first, id, last_session)?;
     let marked = if inventory.marker_problem.is_some() { write_marker(objects) } else { Ok(()) };
-    if let Err(error) = marked.and_then(|()| session.write(objects)) {
+    let written = marked.and_then(|()| session.write(objects));
+    // Writing to a slow repository may have outlasted the lease.
+    take_lease_unless_overtaken(client, first, id, last_session)?;
+    if let Err(error) = written {
         let action = if last_session.is_some() { HoldAction::Pause } else { HoldAction::End };
         let _ = send(client, first, HoldCommand { archiver: id, action });
         return Err(error);
@@ -125,6 +122,22 @@ pub fn hand_over(objects: &Objects, catalog: &Catalog, client: &Client) -> Resul
         }
     }
     Ok(())
+}
+
+/// Takes the lease for the archiver `id`. Fails if the group's session is no longer `last_session`: another archiver has run
+/// since the inventory was read, and a session planned from that inventory would leave out what it has archived.
+fn take_lease_unless_overtaken(
+    client: &Client,
+    group: u32,
+    id: u64,
+    last_session: Option<u32>,
+) -> Result<()> {
+    let hold = take_lease(client, group, HoldCommand { archiver: id, action: HoldAction::Renew })?;
+    if hold.session == last_session {
+        return Ok(());
+    }
+    send(client, group, HoldCommand { archiver: id, action: HoldAction::Pause })?;
+    Err(Error::new(ErrorCode::Conflict, "another archiver has just run for this cluster").hint("try again"))
 }
 
 /// Executes `command`, after waiting for the lease of an archiver that has been killed.

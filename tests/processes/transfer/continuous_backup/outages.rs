@@ -106,6 +106,41 @@ fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
     assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains("verified 3 keys"));
 }
 
+#[test]
+#[ignore = "needs S3; use `make qualify SUITES=backup`"]
+fn archiver_that_was_overtaken_while_it_started_leaves_no_gap() {
+    let cluster = Cluster::start();
+    let master = cluster.server.address();
+    let repository = Repository::any(&cluster.env);
+    let (_, proxy) = repository.server.as_ref().expect("CATSTORE_TEST_S3 is set");
+    cluster.server.put("key", "value");
+
+    // The first archiver takes the lease, but cannot record its session.
+    let is_session = |request: &str| request.starts_with("PUT") && request.contains("/sessions/");
+    let mut first: Option<String> = None;
+    proxy.throttle(move |request| is_session(request) && *first.get_or_insert(request.to_owned()) == request);
+    let mut slow = repository.follow(&master, &[]);
+    wait_up_to(PATIENCE, "it tries", || {
+        proxy.take_requests().into_iter().find(|request| is_session(request))
+    });
+
+    // Another one takes over, and stops again.
+    let mut other = repository.follow(&master, &[]);
+    other.wait_for(&["a chain starts"]);
+    other.signal(Signal::TERM);
+    other.assert_exit(0);
+
+    proxy.throttle(|_| false);
+    let status = wait_up_to(PATIENCE, "the first one gives up", || {
+        assert!(!slow.output.text().contains("archiving cluster"), "{}", slow.output.text());
+        slow.process.0.try_wait().unwrap()
+    });
+    assert_eq!(status.code(), Some(4), "{}", slow.output.text());
+    let _restarted = repository.follow(&master, &[]);
+    repository.catch_up();
+    assert_eq!(repository.periods().len(), 1);
+}
+
 /// `CATSTORE_TEST_ROUNDS` sets the number of kills.
 #[test]
 #[ignore = "make test-all"]
@@ -138,7 +173,7 @@ fn archivers_on_several_machines_take_over_from_each_other() {
             archivers[active].process.0.wait().unwrap();
         }
     }
-    assert_eq!(repository.periods().len(), 1);
+    assert_eq!(repository.periods().len(), 1, "{}", repository.list().text());
     assert!(repository.restore(&["--dry-run"]).assert_exit(0).text().contains(&format!("{writes} keys")));
 
     // On another machine, a directory with the same name would be another repository.
