@@ -99,8 +99,11 @@ impl Args {
             if !supervise(&mut servers, &stop)? {
                 return Ok(());
             }
-            if servers.iter().any(|server| matches!(server.state, State::DownSince(_))) {
-                return Err(Error::new(ErrorCode::Io, "a server exited during startup"));
+            if let Some(server) = servers.iter().find(|server| matches!(server.state, State::DownSince(_))) {
+                // The log is about to be deleted with the directory.
+                let log = fs::read_to_string(&server.log).map_err(spawn_error)?;
+                let detail = format!("a server exited during startup:\n{}", log.trim_end());
+                return Err(Error::new(ErrorCode::Io, detail));
             }
         }
 
@@ -276,8 +279,10 @@ struct DemoServer {
     port: u16,
     command: Command,
     child: Child,
-    /// The file that receives its standard output. It inherits standard error.
+    /// The file that receives its standard output.
     output: PathBuf,
+    /// The file that receives its standard error, which has details that a newcomer does not need.
+    log: PathBuf,
     state: State,
 }
 
@@ -288,9 +293,11 @@ impl DemoServer {
         let mut command = child_command(&["server", &port.to_string(), "--peers", peers], dir)?;
         // Keep the cache small, because many servers may share this machine.
         command.env("CATSTORE_DATA", &data).env("CATSTORE_CACHE", "64MiB");
+        let log = data.with_extension("log");
+        command.stderr(File::create(&log).map_err(spawn_error)?);
         let output = data.with_extension("out");
         let child = spawn(&mut command, &output)?;
-        Ok(DemoServer { port, command, child, output, state: State::Starting })
+        Ok(DemoServer { port, command, child, output, log, state: State::Starting })
     }
 
     /// Reports that the server has become ready or has stopped, and starts it again when that is due.

@@ -158,7 +158,8 @@ fn demo_prints_short_commands_and_no_internals() {
     symlink(binary(), env.path("cwd/catstore")).unwrap();
     let mut command = env.command("./catstore");
     command.args(["demo", "--exit"]);
-    let text = run_command(command, &[]).assert_exit(0).text();
+    let output = run_command(command, &[]).assert_exit(0);
+    let text = output.text() + &output.stderr;
     assert!(text.contains("$ catstore server") && text.contains("shop"), "{text}");
     assert!(["digest", "epoch", "slots"].iter().all(|word| !text.to_lowercase().contains(word)), "{text}");
 }
