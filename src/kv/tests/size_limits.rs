@@ -4,7 +4,9 @@ use crate::api::{DatabasePolicy, Eviction};
 use crate::kv::migration::{Adopt, Step};
 use crate::kv::model::MAX_CLOCK_STEP_MS;
 use crate::kv::types::lock::{LockAction, LockCommand};
+use crate::store::doubles::SeededRng;
 use bytes::Bytes;
+use std::collections::BTreeSet;
 
 const DATABASE: u8 = 200;
 
@@ -120,6 +122,44 @@ fn volatile_cache_evicts_only_keys_with_a_ttl() {
     group.fill("kept", 18);
     assert_eq!(group.attempt("SET more #"), Err(ErrorCode::DatabaseFull));
     assert_eq!(group.report().keys, 20);
+}
+
+/// A transaction that is rolled back has used versions that later writes use again.
+#[test]
+fn volatile_cache_keeps_keys_without_a_ttl_after_rollbacks() {
+    for seed in 0..4 {
+        let mut rng = SeededRng::new(seed);
+        let mut group = Group::new();
+        group.set_policy(DatabasePolicy { evict: Eviction::Volatile, ..limit(1, 3000, true) });
+        let mut permanent = BTreeSet::new();
+        for _ in 0..300 {
+            let key = format!("key{}", rng.up_to(39));
+            match rng.up_to(9) {
+                0 => {
+                    let reads: String = (0..40).map(|number| format!("GET key{number};")).collect();
+                    let refused =
+                        format!("{}{reads}SET report {}", "INCR counter;".repeat(100), "#".repeat(40));
+                    assert_eq!(group.attempt(&refused), Err(ErrorCode::DatabaseFull));
+                }
+                1..=3 => {
+                    if group.run(commands(&format!("PERSIST {key}")).remove(0)) == Reply::Integer(1) {
+                        permanent.insert(key);
+                    }
+                }
+                _ => {
+                    if group.attempt(&format!("SET {key} # EX 9000")).is_ok() {
+                        permanent.remove(&key);
+                    }
+                }
+            }
+            let rows = group.rows();
+            for key in &permanent {
+                let row = keys::record(&Key::new(DATABASE, key.clone().into()).unwrap());
+                assert!(rows.contains_key(&row), "seed {seed}: {key} was evicted without a TTL");
+            }
+        }
+        assert!(group.report().evicted_keys > 10);
+    }
 }
 
 #[test]

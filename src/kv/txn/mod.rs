@@ -4,6 +4,10 @@
 //! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and [`reclaim`]
 //! deletes rows in the background. [`clients`] is what a group remembers between requests, and [`verify`] checks the rows.
 //! `policies` enforces the size limits of databases, and `libraries` stores the libraries of functions.
+//!
+//! A rollback discards the overlay's rows and the [`GroupState`]. It does not undo changes to the leader's *hints*, such as
+//! the times of reads, the victims of eviction and the history of deletions. Later writes reuse the versions of a transaction
+//! that was rolled back, so a hint may only choose what to look at, or make a client retry. The rows decide what is deleted.
 
 mod budget;
 pub mod clients;
@@ -78,7 +82,7 @@ pub struct Environment<'a> {
 }
 
 /// The in-memory state that a transaction can change.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct GroupState<'a> {
     pub counters: Counters,
     pub slots: Cow<'a, SlotTable>,
@@ -122,6 +126,8 @@ pub struct Txn<'a> {
     pub overlay: &'a mut Overlay,
     /// A copy of the group's state, so that dropping the transaction discards its changes.
     state: GroupState<'a>,
+    /// The version counter before the transaction.
+    initial_version: u64,
     /// `None` for a read from a snapshot.
     pub deletions: Option<&'a mut DeletionHistory>,
     /// The limit on the bytes that the transaction adds to the log entry.
@@ -169,6 +175,7 @@ impl<'a> Txn<'a> {
                 slots: Cow::Borrowed(&state.slots),
                 control: Cow::Borrowed(&state.control),
             },
+            initial_version: state.counters.version,
             deletions,
             max_written_bytes: budget.limits().written_bytes,
             throttling: Throttling::Exempt,
@@ -200,11 +207,11 @@ impl<'a> Txn<'a> {
         action: impl FnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let savepoint = self.overlay.savepoint();
-        let counters = self.state.counters;
+        let state = self.state.clone();
         let result = action(self);
         if let Err(Failure::Command(_)) = result {
             self.overlay.roll_back(savepoint);
-            self.state.counters = counters;
+            self.state = state;
         }
         self.overlay.release(savepoint);
         result

@@ -118,7 +118,9 @@ impl Sweep {
         let mut victim_bytes = 0;
         for (from, to) in ranges {
             txn.scan(from.as_slice().max(&hand), &to, |row, value| {
-                if let Some((key, meta)) = txn.evictable_key(row, value)? {
+                if let Some((key, meta)) = txn.scanned_key(row, value)?
+                    && txn.may_evict(self.eviction, key, &meta)
+                {
                     let last_use = txn.last_use(key, &meta);
                     if last_use <= self.horizon && self.adjacent_victims < MAX_ADJACENT_VICTIMS {
                         self.victims.insert(Victim { last_use, row: keys::record(key) });
@@ -184,7 +186,8 @@ impl Txn<'_> {
         if self.control().policy(key.database()).evict.is_on()
             && let Some(reads) = self.environment.applied.evictor.reads.get()
         {
-            reads.record(key, self.counters().version);
+            // A version of this transaction would lie in the future after a rollback.
+            reads.record(key, self.initial_version);
         }
     }
 
@@ -244,10 +247,10 @@ impl Txn<'_> {
                 fruitless_laps += usize::from(sweep.advance(self, database)?);
                 continue;
             };
-            // Any write since the scan, such as one that has removed the TTL, counts as a use.
+            // A victim is only a hint: the scan may have seen writes that were lost. The record decides.
             let Some((key, stored)) = keys::record_key(&row).zip(self.load(&row)?) else { continue };
             let is_used_again = self.last_use(key, &stored.meta) > last_use;
-            if is_used_again || self.control().is_dead(key, &stored.meta) || !self.serves(slot(key)) {
+            if is_used_again || !self.may_evict(eviction, key, &stored.meta) || !self.serves(slot(key)) {
                 continue;
             }
             let change = if is_expired(&stored.meta, self.now()) { Change::Expired } else { Change::Evicted };
@@ -258,17 +261,23 @@ impl Txn<'_> {
         Ok(removed)
     }
 
-    /// Returns the key and the metadata for a record or a row of the expiry index, unless that key must not be evicted.
-    fn evictable_key<'r>(&self, row: &'r [u8], value: &[u8]) -> Result<Option<(&'r [u8], Meta)>, Failure> {
-        let found = match keys::decode_expiry(row) {
-            // The index also has the hashes in which only fields have a TTL.
-            Some((_, key)) => {
-                let meta = self.load(&keys::record(key))?.map(|stored| stored.meta);
-                meta.filter(|meta| meta.expires.is_some()).map(|meta| (key, meta))
-            }
-            None => Some((keys::record_key(row).unwrap_or_default(), record::decode_meta(value)?.0)),
+    /// Returns the key and the metadata for a record or a row of the expiry index.
+    fn scanned_key<'r>(&self, row: &'r [u8], value: &[u8]) -> Result<Option<(&'r [u8], Meta)>, Failure> {
+        match keys::decode_expiry(row) {
+            Some((_, key)) => Ok(self.load(&keys::record(key))?.map(|stored| (key, stored.meta))),
+            None => Ok(Some((keys::record_key(row).unwrap_or_default(), record::decode_meta(value)?.0))),
+        }
+    }
+
+    /// Returns whether the policy `eviction` permits deleting `key`, however long it has been unused.
+    fn may_evict(&self, eviction: Eviction, key: &[u8], meta: &Meta) -> bool {
+        let is_covered = match eviction {
+            Eviction::Off => false,
+            Eviction::AllKeys => true,
+            // A TTL on the fields of a hash is not enough.
+            Eviction::Volatile => meta.expires.is_some(),
         };
-        Ok(found.filter(|(key, meta)| !self.is_being_staged(key, meta) && !self.control().is_dead(key, meta)))
+        is_covered && !self.is_being_staged(key, meta) && !self.control().is_dead(key, meta)
     }
 
     pub(super) fn is_step_over(&self) -> bool {
