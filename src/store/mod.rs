@@ -31,7 +31,7 @@
 //! |---|---|
 //! | `identity.json` | The node's identity and start counter ([`identity`]) |
 //! | `DAMAGED` | Exists only if the rows were found to differ from those of the group |
-//! | `log/` | Segments and value files |
+//! | `log/` | Segments, value files, and the recorded end of the log |
 //! | `state/NNNNNN/` | One LevelDB per generation |
 //!
 //! [`data_dir`] locks and opens the directory. [`inspect`] reads a closed one without modifying it.
@@ -71,9 +71,8 @@
 //!
 //! **The log.** A frame is written only after the previous one is synced, so a crash can tear only the last
 //! frame. Recovery reads up to the first invalid frame. If a valid frame follows it, or the state has applied
-//! later entries, the log is corrupt. Otherwise the frame is a torn write and is discarded. A log that is
-//! closed, or idle for a second, is *sealed* with an empty frame, after which corruption of an acknowledged
-//! entry cannot be mistaken for a torn write.
+//! later entries, the log is corrupt. The same holds if the file `log/end`, which is updated ten times a second,
+//! says that the frame was synced. Otherwise the frame is a torn write and is discarded.
 //!
 //! After a failed fsync, the page cache may return data that never reached the disk. Only the last frame can
 //! be affected, so recovery rewrites it in place and syncs it before relying on it.

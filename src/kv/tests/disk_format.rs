@@ -314,9 +314,11 @@ fn frames() -> Vec<String> {
     log.close().unwrap();
     let segment = std::fs::read(dir.path().join("00000001.log")).unwrap();
     let frames = segment.chunks(512).filter(|block| block.iter().any(|byte| *byte != 0)).map(show);
-    ["\n## The frames of a log that is created, receives two entries, and is closed".into()]
+    let end = std::fs::read(dir.path().join("end")).unwrap();
+    ["\n## The frames and the end of a log that is created, receives two entries, and is closed".into()]
         .into_iter()
         .chain(frames)
+        .chain([show(&end)])
         .collect()
 }
 

@@ -3,6 +3,7 @@
 //! [`SegmentLog`] implements it on files, both in production and in the simulator. The [`RaftLog`] trait lets
 //! the simulator wrap it to inject bugs.
 
+mod end;
 mod frame;
 mod segments;
 mod sync;
@@ -183,9 +184,13 @@ pub trait RaftLog: Send {
     /// Returns the approximate size of the log on disk.
     fn size_bytes(&self) -> u64;
 
-    /// Appends an empty frame if nothing was written since the previous call, so that corruption of the last
-    /// entries cannot be mistaken for a torn write. Call this periodically.
-    fn seal_if_idle(&mut self) -> Result<()>;
+    /// Stores a commit index that [`RaftLog::write`] has deferred, if nothing was written since the previous call. Call this
+    /// periodically. A member can defend only those entries against another history that it knows to be committed.
+    fn save_commit_if_idle(&mut self) -> Result<()>;
+
+    /// Notes how far the log is synced, so that recovery cannot mistake damage to the last entries for a torn write. Call
+    /// this periodically. It does not sync.
+    fn record_end(&mut self);
 }
 
 /// Thread-local switches that inject bugs, to prove that the tests detect them.

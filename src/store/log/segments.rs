@@ -12,13 +12,14 @@
 //!
 //! # Recovery
 //!
-//! Recovery reads up to the first invalid frame. If a valid frame follows, or the next segment shows that the
-//! log continued, the log is corrupt. Otherwise the frame is a torn write and is discarded. The last valid
+//! Recovery reads up to the first invalid frame. If a valid frame follows, or the next segment or the [recorded end](super::end)
+//! shows that the log continued, the log is corrupt. Otherwise the frame is a torn write and is discarded. The last valid
 //! frame is then rewritten in place and synced, because a failed fsync can leave pages that are readable from
 //! the page cache but not on disk.
 
 mod detached;
 
+use super::end::{EndWriter, LogEnd};
 use super::frame::{self, BLOCK_SIZE, EntryMeta, Frame, FrameMeta, Header, LogState, SegmentLink, salt};
 use super::{LogRead, LogSync, LogWrite, Membership, Position, RaftLog};
 use crate::error::{Error, ErrorCode, Result};
@@ -141,11 +142,13 @@ pub struct SegmentLog {
     /// The sync of the last frame, unless it is known to have succeeded.
     unsynced: Option<Arc<LogSync>>,
     syncs: u64,
-    /// Whether a frame was written since the last call to [`RaftLog::seal_if_idle`].
-    busy: bool,
-    /// Whether the last frame is a seal: an empty frame that carries no new information and is therefore safe to
-    /// lose.
-    sealed: bool,
+    /// Whether the commit index has changed since the last frame.
+    has_unwritten_commit: bool,
+    /// Whether a frame was written since the last call to [`RaftLog::save_commit_if_idle`].
+    is_busy: bool,
+    /// The end of the last frame that is known to be synced.
+    synced_end: LogEnd,
+    end_writer: EndWriter,
     failure: Option<Error>,
 }
 
@@ -266,8 +269,10 @@ impl SegmentLog {
             buffer: Vec::new(),
             unsynced: None,
             syncs: 0,
-            busy: false,
-            sealed: false,
+            has_unwritten_commit: false,
+            is_busy: false,
+            synced_end: LogEnd::default(),
+            end_writer: EndWriter::default(),
             failure: None,
         }
     }
@@ -281,6 +286,8 @@ impl SegmentLog {
     pub fn open(disk: Arc<dyn Disk>, secret: u64, segment_size: u32) -> Result<SegmentLog> {
         let mut log = SegmentLog::empty(disk, secret, segment_size);
         log.recover(true)?;
+        // This creates the file while the disk is likely to have room for it.
+        log.record_end();
         Ok(log)
     }
 
@@ -305,6 +312,11 @@ impl SegmentLog {
     fn recover(&mut self, repair: bool) -> Result<()> {
         // The last frame has the state, which says how far back the log reaches.
         let mut numbers = list_segments(&*self.disk)?;
+        self.synced_end = LogEnd::read(&*self.disk, self.secret).unwrap_or_default();
+        #[cfg(test)]
+        if super::injected_bugs::ALWAYS_TORN.get() {
+            self.synced_end = LogEnd::default();
+        }
         let newest = self.load_newest_segment(&mut numbers, repair)?;
         let last_frame_offset = newest.last_frame().offset;
         let state = &newest.last_frame().meta.state;
@@ -348,8 +360,16 @@ impl SegmentLog {
 
     /// Loads the newest segment that has a valid frame, and removes it and all later ones from `numbers`.
     fn load_newest_segment(&self, numbers: &mut Vec<u32>, repair: bool) -> Result<LoadedSegment> {
+        let LogEnd { segment: synced_segment, offset: synced_offset } = self.synced_end;
+        let too_short =
+            || self.corruption(synced_segment, format!("expected {synced_offset} bytes of valid frames"));
         while let Some(number) = numbers.pop() {
-            if let Some(loaded) = self.read_segment(number, true)? {
+            let loaded = self.read_segment(number, true)?;
+            let offset = loaded.as_ref().map_or(0, |loaded| loaded.segment.end);
+            if (LogEnd { segment: number, offset }) < self.synced_end {
+                return Err(too_short());
+            }
+            if let Some(loaded) = loaded {
                 return Ok(loaded);
             }
             // The segment's first frame was never synced, so nothing in it was acknowledged.
@@ -419,9 +439,10 @@ impl SegmentLog {
             end = frame.end;
             frames.push(frame);
         }
-        // Only the last frame can have torn data. Earlier frames were synced, so their data is verified when
+        // Only a last frame that is not known to be synced can have torn data. The data of other frames is verified when
         // it is read, at which point it may be repairable from another replica.
         if is_last
+            && (LogEnd { segment: number, offset: end }) > self.synced_end
             && let Some(frame) = frames.last()
             && frame.read_entries(&*file, frame.indexes()).map_err(read_error)?.is_none()
         {
@@ -474,10 +495,17 @@ impl SegmentLog {
 
     /// Rewrites and syncs the last frame, which starts at `begin`. Also zeroes the block after it, so that a torn
     /// frame there is not accepted after a newer segment has been started.
-    fn rewrite_last_frame(&self, begin: u32) -> Result<()> {
+    fn rewrite_last_frame(&mut self, begin: u32) -> Result<()> {
         let segment = self.last();
         let rewritten = segment.rewrite_from(begin).and_then(|()| self.disk.sync());
-        rewritten.map_err(|cause| disk_error(&*self.disk, "write", &segment_file_name(segment.number), cause))
+        rewritten
+            .map_err(|cause| disk_error(&*self.disk, "write", &segment_file_name(segment.number), cause))?;
+        self.synced_end = self.end();
+        Ok(())
+    }
+
+    fn end(&self) -> LogEnd {
+        LogEnd { segment: self.last().number, offset: self.last().end }
     }
 
     fn last(&self) -> &Segment {
@@ -485,10 +513,15 @@ impl SegmentLog {
         &self.segments[self.segments.len() - 1]
     }
 
-    /// Seals and closes the log.
+    /// Closes the log, after it has stored the latest commit index and recorded its end.
     pub fn close(mut self) -> Result<()> {
-        self.check_latch()?;
-        if self.sealed { Ok(()) } else { self.append(&[]) }
+        self.finish_sync()?;
+        if self.has_unwritten_commit {
+            self.append(&[])?;
+        }
+        self.record_end();
+        self.end_writer.sync(&*self.disk);
+        Ok(())
     }
 
     fn check_latch(&self) -> Result<()> {
@@ -548,15 +581,13 @@ impl SegmentLog {
         };
         let result = self.write_frame(&meta, entries);
         self.latch_on_error(result)?;
-        self.busy = true;
+        self.is_busy = true;
         Ok(self.unsynced.insert(LogSync::new(self.last().file.clone())).clone())
     }
 
     /// Writes a frame without syncing it. The previous one must be synced.
     fn write_frame(&mut self, meta: &FrameMeta, entries: &[Entry]) -> io::Result<()> {
         assert!(self.unsynced.is_none(), "a frame is written before the previous one is synced");
-        // Even a frame without entries may carry a vote, a compaction or a new generation.
-        self.sealed = false;
         let mut buffer = std::mem::take(&mut self.buffer);
         let Some(segment) = self.segments.back_mut() else { return Err(io::ErrorKind::NotFound.into()) };
         let number = segment.number;
@@ -594,6 +625,7 @@ impl SegmentLog {
         segment.file.write_at(&buffer, begin.into())?;
         segment.length = segment.length.max(begin + buffer.len() as u32);
         segment.end = end;
+        self.has_unwritten_commit = false;
         buffer.shrink_to(2 * PREALLOCATION_SIZE);
         self.buffer = buffer;
         self.locations.extend(entry_locations(number, offset, data, &meta.entries));
@@ -604,7 +636,9 @@ impl SegmentLog {
     fn begin_segment(&mut self, number: u32, previous: Option<SegmentLink>) -> Result<()> {
         self.finish_sync()?;
         let result = self.try_begin_segment(number, previous);
-        self.latch_on_error(result)
+        self.latch_on_error(result)?;
+        self.synced_end = self.end();
+        Ok(())
     }
 
     fn try_begin_segment(&mut self, number: u32, previous: Option<SegmentLink>) -> io::Result<()> {
@@ -781,6 +815,7 @@ impl RaftLog for SegmentLog {
         {
             // Only the commit index changed. The next frame persists it, and Raft relearns it if it is lost.
             self.hard_state = new.clone();
+            self.has_unwritten_commit = true;
             return self.check_latch();
         }
         self.write_unsynced(write)?;
@@ -818,6 +853,7 @@ impl RaftLog for SegmentLog {
         let Some(sync) = self.unsynced.take() else { return Ok(()) };
         self.latch_on_error(sync.finish())?;
         self.syncs += 1;
+        self.synced_end = self.end();
         Ok(())
     }
 
@@ -872,19 +908,25 @@ impl RaftLog for SegmentLog {
         self.segments.iter().map(|segment| u64::from(segment.end)).sum()
     }
 
-    fn seal_if_idle(&mut self) -> Result<()> {
-        if std::mem::take(&mut self.busy) || self.sealed {
+    fn save_commit_if_idle(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.is_busy) || !self.has_unwritten_commit {
             return Ok(());
         }
         self.finish_sync()?;
         let meta = FrameMeta { state: self.state(), ..FrameMeta::default() };
         match self.write_frame(&meta, &[]) {
-            // Sealing is optional: all data is already durable, so a full disk is not a failure.
+            // All entries are durable already, so a full disk is not a failure.
             Err(cause) if cause.kind() == io::ErrorKind::StorageFull => Ok(()),
-            result => {
-                let synced = result.and_then(|()| self.last().file.sync());
-                self.latch_on_error(synced).map(|()| self.sealed = true)
+            written => {
+                let synced = written.and_then(|()| self.last().file.sync());
+                self.latch_on_error(synced)?;
+                self.synced_end = self.end();
+                Ok(())
             }
         }
+    }
+
+    fn record_end(&mut self) {
+        self.end_writer.record(&*self.disk, self.secret, self.synced_end);
     }
 }

@@ -247,12 +247,12 @@ fn compaction_releases_segments() {
     }
 }
 
-/// Writes a log of 60 entries in several segments, and closes it cleanly if `sealed` is set.
-fn write_sample_log(path: &Path, sealed: bool) {
+/// Writes a log of 60 entries in several segments, and closes it cleanly if `is_closed` is set.
+fn write_sample_log(path: &Path, is_closed: bool) {
     fs::create_dir(path).unwrap();
     let mut log = open(path, 8192);
     (1..=60).for_each(|index| append(&mut log, entries(index..index + 1, index / 20)));
-    if sealed {
+    if is_closed {
         log.close().unwrap();
     }
 }
@@ -281,16 +281,39 @@ fn torn_tail_is_discarded_and_overwritten() {
 }
 
 #[test]
+fn loss_of_the_last_blocks_or_of_the_last_segment_is_reported() {
+    let dir = tempfile::tempdir().unwrap();
+    for lost_bytes in [1024, 4096, 8192, usize::MAX] {
+        let path = dir.path().join(format!("{lost_bytes}"));
+        write_sample_log(&path, true);
+        let names = fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
+        let file = names.filter(|name| name.extension() == Some("log".as_ref())).max().unwrap();
+        let mut bytes = fs::read(&file).unwrap();
+        let end = bytes.iter().rposition(|byte| *byte != 0).unwrap() + 1;
+        bytes[end.saturating_sub(lost_bytes)..].fill(0);
+        fs::write(&file, &bytes).unwrap();
+        if lost_bytes == usize::MAX {
+            fs::remove_file(&file).unwrap();
+        }
+        // The first attempt must not repair away the evidence.
+        for _ in 0..2 {
+            let error = try_open(&path, 8192).err().expect("the log has opened without its last entries");
+            assert_eq!(error.code(), ErrorCode::Corrupt, "{error}");
+        }
+    }
+}
+
+#[test]
 #[ignore = "make test-all"]
 fn corruption_is_reported_unless_it_could_be_a_torn_write() {
     let dir = tempfile::tempdir().unwrap();
     let mut detected = 0;
     let mut shorter = 0;
     let mut rng = SeededRng::new(3);
-    for sealed in [true, false] {
-        let good = dir.path().join(format!("{sealed}"));
+    for is_closed in [true, false] {
+        let good = dir.path().join(format!("{is_closed}"));
         let bad = dir.path().join("bad");
-        write_sample_log(&good, sealed);
+        write_sample_log(&good, is_closed);
         let mut files: Vec<_> =
             fs::read_dir(&good).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         files.sort();
@@ -313,7 +336,7 @@ fn corruption_is_reported_unless_it_could_be_a_torn_write() {
             let expected: Vec<_> = (1..=60).flat_map(|index| entries(index..index + 1, index / 20)).collect();
             let read = try_open(&bad, 8192).and_then(|log| log.entries(1, 61, u64::MAX));
             match read {
-                Ok(found) if sealed && round % 7 != 0 => {
+                Ok(found) if is_closed && round % 7 != 0 => {
                     assert_eq!(found, expected, "{file:?} at {position}")
                 }
                 Ok(found) => {
@@ -382,7 +405,8 @@ fn step(log: &mut SegmentLog, model: &mut Model, rng: &mut SeededRng) -> Result<
         }
         2 => {
             model.term -= 1;
-            log.seal_if_idle()
+            log.record_end();
+            log.save_commit_if_idle()
         }
         3 => {
             model.term -= 1;

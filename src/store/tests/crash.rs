@@ -134,7 +134,7 @@ fn injected_faults_trigger_at_their_step_and_are_sticky() {
         disk.crash_at(1);
         assert!(log.write(LogWrite { entries: entries(1..2, 1), ..LogWrite::default() }).is_err());
         assert!(log.compact_to(1).is_err(), "every operation after a crash must fail");
-        disk.crash(seed);
+        disk.crash(!seed);
         *outcomes.entry(disk.open().0.last_index()).or_insert(0) += 1;
     }
     assert_eq!(

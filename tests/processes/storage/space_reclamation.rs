@@ -83,8 +83,8 @@ fn keys_that_expire_while_a_node_is_down_are_reclaimed() {
     // A quiet replica with enough space tolerates 16 MiB of garbage in its index.
     wait_until("the index has shrunk", || (size(worker, "state") < 18 * MIB).then_some(()));
     // The current segment may be a recycled file, which keeps its full size.
-    let segments = || list_files(&worker.worker_dir().join("log")).len();
-    wait_until("only the current segment is left", || (segments() == 1).then_some(()));
+    let files = || list_files(&worker.worker_dir().join("log")).len();
+    wait_until("only the current segment and its recorded end are left", || (files() == 2).then_some(()));
 }
 
 #[test]

@@ -213,6 +213,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.tick_contacts(now, super::core::TICK_MS);
         self.core.tick(now, self.may_elect(now, self.core.last()));
         self.space.of_quorum = self.space_of_quorum(now);
+        self.core.log_mut().record_end();
         self.handover.tick(now);
         self.history.tick(now, self.machine.position().index);
         // An old view would keep value-log GC from deleting files.
@@ -449,7 +450,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if should_truncate_for_space(free, reserve, bytes) {
             self.unflushed = self.config.flush_bytes;
         }
-        self.core.log_mut().seal_if_idle()?;
+        self.core.log_mut().save_commit_if_idle()?;
         Ok(bytes)
     }
 
