@@ -10,6 +10,7 @@ use crate::store::record::{self, Meta, checksum};
 use crate::store::state::{State, View, WriteBatch};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::{Arc, Barrier};
 
 const FORMAT: u8 = 200;
 
@@ -34,10 +35,12 @@ pub(super) struct Counters {
     version: u64,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 struct Effects {
     counters: Counters,
     clear: bool,
+    /// The key whose record is copied, and the key of the copy.
+    copy: Option<(String, String)>,
     writes: BTreeMap<String, Option<Vec<u8>>>,
 }
 
@@ -48,6 +51,14 @@ pub(super) struct TestMachine {
     counters: Counters,
     /// Returned as due background work at every tick.
     pub(super) background: Option<Request>,
+    /// A copy meets this barrier twice after it has read its source.
+    pub(super) pause: Option<Arc<Barrier>>,
+}
+
+/// Returns the payload of an entry that gives the record of `from`, with its pointer, to `to`.
+pub(super) fn copy_payload(from: &str, to: &str) -> Vec<u8> {
+    let copy = Some((from.into(), to.into()));
+    postcard::to_extend(&Effects { copy, ..Effects::default() }, begin_payload(FORMAT, 0, 0)).unwrap()
 }
 
 pub(super) fn put(key: &str) -> Request {
@@ -77,7 +88,6 @@ fn encode_record(state: &dyn State, payload: &Payload, value: &[u8]) -> Vec<u8> 
     };
     let offset =
         offset + payload.bytes.windows(value.len()).position(|window| window == value).unwrap() as u32;
-    state.value_log().mark_referenced(file);
     record::encode_indirect(&record::encode(&meta, &[]), ValuePointer { file, offset }, value.len())
 }
 
@@ -94,7 +104,7 @@ impl StateMachine for TestMachine {
             std::array::from_fn(|field| u64::from_le_bytes(row.as_chunks().0[field]));
         let position = Position { index, term };
         let counters = Counters { keys, version };
-        Ok(TestMachine { position, clock, counters, background: None })
+        Ok(TestMachine { position, clock, counters, background: None, pause: None })
     }
 
     fn position(&self) -> Position {
@@ -110,11 +120,7 @@ impl StateMachine for TestMachine {
     }
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> TestBatch<'a> {
-        TestBatch {
-            view,
-            context,
-            effects: Effects { counters: self.counters, clear: false, writes: BTreeMap::new() },
-        }
+        TestBatch { view, context, effects: Effects { counters: self.counters, ..Effects::default() } }
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
@@ -126,6 +132,12 @@ impl StateMachine for TestMachine {
             self.clock = clock;
             self.counters = effects.counters;
             clear = effects.clear;
+            if let Some((from, to)) = effects.copy {
+                rows.changes.push((keys::record(to.as_bytes()), state.get(&keys::record(from.as_bytes()))?));
+                for barrier in self.pause.iter().chain(&self.pause) {
+                    barrier.wait();
+                }
+            }
             for (key, value) in effects.writes {
                 let value = value.map(|value| encode_record(state, payload, &value));
                 rows.changes.push((keys::record(key.as_bytes()), value));

@@ -1,8 +1,8 @@
 //! Garbage collection and repair of the value log.
 //!
 //! The collector scans the index to count the live bytes in each file and deletes files that have none. If the
-//! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to new
-//! files, so that the sparse files can be deleted too.
+//! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to a
+//! [sorted run](super::runs), so that the sparse files can be deleted too.
 //!
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until the
 //! new copy is synced, and a file is deleted only after the updates that removed all references to it have been
@@ -10,8 +10,10 @@
 
 use super::record;
 use super::record::ValuePointer;
+use super::runs::{MAX_TRACKED_VALUES, MIN_SHARED_SIZE, RunWriter, SORT_BYTES, StoredValue};
 use super::state::{State, WriteBatch, scan_kinds};
 use crate::error::{Error, ErrorCode, Result};
+use crate::system::scale_to_memory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
@@ -19,25 +21,16 @@ use std::ops::ControlFlow;
 pub const GARBAGE_ALLOWANCE: u64 = 64 << 20;
 /// Maximum number of rows relocated in one batch.
 const MAX_BATCH_ROWS: usize = 1000;
-/// A relocation batch also ends once its values reach this many bytes.
-const MAX_BATCH_BYTES: usize = 4 << 20;
 /// Estimated memory overhead of a buffered row, in bytes.
 const ROW_OVERHEAD: usize = 96;
 /// Maximum total size, in bytes, of the rows that are buffered in order to read their values in disk order.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Number of values to prefetch ahead of the one being read.
-const PREFETCH_DEPTH: usize = 8;
 /// Each round relocates 1/N of the live bytes and then rescans the index. A scan takes longer on a larger data set,
 /// so rounds must be larger to amortize its cost.
 const ROUNDS_PER_DATA_SET: u64 = 32;
 /// The minimum and maximum number of bytes that a round relocates.
 const MIN_ROUND_BYTES: u64 = 128 << 20;
 const MAX_ROUND_BYTES: u64 = 1 << 30;
-/// `COPY` makes rows share a value. A shared value of at least this size is counted and relocated once instead of
-/// once per row.
-const MIN_SHARED_SIZE: usize = 4 << 10;
-/// Maximum number of values that a scan remembers to detect sharing. Any others are counted once per row.
-const MAX_TRACKED_VALUES: usize = 256 << 10;
 
 /// A value that has been copied to a new location, and whose row has yet to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -203,10 +196,11 @@ pub fn collect(
             bytes += live_in(&file);
             chosen.insert(file);
         }
-        copy_budget -= bytes;
-        if chosen.is_empty() || !relocate_files(state, &chosen, relocate, stopped)? {
+        let copied = relocate_files(state, &chosen, copy_budget, relocate, stopped)?;
+        if copied == 0 {
             return Ok(reclaimed);
         }
+        copy_budget = copy_budget.saturating_sub(copied);
         // Scan again to delete the files that were just emptied.
         force_scan = true;
     }
@@ -231,89 +225,64 @@ fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<B
     Ok(live_bytes)
 }
 
-/// Relocates the live values in `files`. Returns whether any were relocated.
+/// Relocates the live values in `files`, until that has written `budget` bytes. Returns how many it has written.
 fn relocate_files(
     state: &dyn State,
     files: &BTreeSet<u32>,
+    budget: u64,
     relocate: &mut RelocateFn<'_>,
     stopped: &dyn Fn() -> bool,
-) -> Result<bool> {
-    // A corrupt value is skipped, which keeps its file alive until the value is repaired.
+) -> Result<u64> {
     let values = state.value_log();
-    let mut copied = false;
-    let mut writer = values.writer();
-    let mut from = Vec::new();
-    // Maps old pointers to new ones. Its size is bounded because `files` hold at most about `MAX_ROUND_BYTES` of
-    // live data.
-    let mut relocated = BTreeMap::new();
-    loop {
+    let sort_bytes = scale_to_memory(SORT_BYTES);
+    let mut run = RunWriter::new(values, sort_bytes);
+    let mut next = if files.is_empty() { None } else { Some(Vec::new()) };
+    while let Some(from) = next.take()
+        && run.written_bytes() <= budget
+    {
+        // Find the next rows that point into the files.
+        let mut rows = Vec::new();
         let mut found = Vec::new();
-        let mut buffered = 0;
-        let mut next = None;
+        let mut row_bytes = 0;
+        let mut value_bytes = 0;
         let _pin = values.pin();
-        scan_kinds(&*state.view()?, |kind| kind.holds_value, &from, &mut |row, value| {
-            let pointer = record::decode_pointer(value).filter(|(pointer, ..)| files.contains(&pointer.file));
-            if let Some((pointer, _, length)) = pointer {
-                found.push((pointer, length, row.to_vec(), value.to_vec()));
-                buffered += ROW_OVERHEAD + row.len() + value.len();
+        scan_kinds(&*state.view()?, |kind| kind.holds_value, &from, &mut |row, contents| {
+            if let Some(value) = StoredValue::of(row, contents)
+                && files.contains(&value.pointer.file)
+            {
+                rows.push(row.to_vec());
+                found.push(value);
+                row_bytes += ROW_OVERHEAD + row.len();
+                value_bytes += value.length as usize;
             }
-            if buffered >= MAX_BUFFERED_BYTES {
+            if row_bytes >= MAX_BUFFERED_BYTES || value_bytes >= sort_bytes {
                 next = Some([row, &[0]].concat());
             }
             if next.is_some() || stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
-        // Read in disk order. Random reads in key order would starve writes on a slow disk.
-        found.sort_unstable();
-        // Prefetching overlaps the reads, which is about ten times faster than issuing them one by one.
-        let mut upcoming = found.iter();
-        let mut prefetch = |count| {
-            for (pointer, length, ..) in upcoming.by_ref().take(count) {
-                values.prefetch(*pointer, *length);
-            }
-        };
-        prefetch(PREFETCH_DEPTH);
+
+        // Copy their values.
+        let copies = run.append(&found, stopped)?;
+        if stopped() {
+            break;
+        }
+        run.files.sync()?;
+        run.files.commit();
+
+        // Make the rows point to the copies.
         let mut relocations = Vec::new();
-        let mut bytes = 0;
-        for (index, (from, length, row, value)) in found.iter().enumerate() {
-            if stopped() {
-                return Ok(copied);
-            }
-            prefetch(1);
-            let mut to = relocated.get(from).copied();
-            if to.is_none() {
-                match values.resolve(row, value) {
-                    Ok(resolved) => {
-                        to = record::decode_pointer(&writer.separate(row, &resolved)?).map(|(to, ..)| to)
-                    }
-                    Err(error)
-                        if matches!(error.code(), ErrorCode::Repairing | ErrorCode::ValueUnrecoverable) => {}
-                    Err(error) => return Err(error),
-                }
-                if let Some(to) = to
-                    && *length >= MIN_SHARED_SIZE
-                {
-                    relocated.insert(*from, to);
-                }
-                bytes += length;
-            }
-            if let Some(to) = to {
-                relocations.push(Relocation { row: row.clone(), from: *from, to });
-            }
-            let batch_ready =
-                relocations.len() >= MAX_BATCH_ROWS || bytes >= MAX_BATCH_BYTES || index + 1 == found.len();
-            if batch_ready && !relocations.is_empty() {
-                writer.sync()?;
-                writer.commit();
-                relocate(std::mem::take(&mut relocations))?;
-                copied = true;
-                bytes = 0;
+        for ((row, value), copy) in rows.into_iter().zip(found).zip(copies) {
+            match copy {
+                Some(to) => relocations.push(Relocation { row, from: value.pointer, to }),
+                // Reading a corrupt value queues its repair. Until then, it keeps its file alive.
+                None => drop(state.record_at(&row)),
             }
         }
-        match next {
-            Some(next) => from = next,
-            None => return Ok(copied),
+        for batch in relocations.chunks(MAX_BATCH_ROWS) {
+            relocate(batch.to_vec())?;
         }
     }
+    Ok(run.written_bytes())
 }
 
 /// Builds the batch that applies `relocations`, skipping rows that have changed in the meantime.

@@ -126,6 +126,7 @@ pub mod memtable;
 pub mod page_cache;
 pub mod prefetch;
 pub mod record;
+mod runs;
 pub mod scratch;
 pub mod state;
 #[cfg(test)]

@@ -46,7 +46,7 @@ const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
 pub const CHUNK_SIZE: usize = 1 << 20;
 
 /// The location of a value in the value log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ValuePointer {
     /// The number of the segment or value file.
     pub file: u32,
@@ -294,7 +294,8 @@ pub(super) fn decode_pointer(row: &[u8]) -> Option<(ValuePointer, usize, usize)>
 
 /// Like [`decode_pointer`], but accepts any row and returns `None` if it does not hold a record.
 pub(crate) fn row_pointer(row: &[u8], value: &[u8]) -> Option<(ValuePointer, usize, usize)> {
-    keys::holds_value(row).then(|| decode_pointer(value))?
+    let pointer = decode_pointer(value)?;
+    keys::holds_value(row).then_some(pointer)
 }
 
 /// Like [`split_inline`], but accepts any row and returns `None` if it does not hold a record.
@@ -336,6 +337,14 @@ pub fn encode_indirect(header: &[u8], pointer: ValuePointer, length: usize) -> V
     let mut row = [header, &numbers.concat()].concat();
     row[0] = FORMAT_INDIRECT;
     row
+}
+
+/// Makes an indirect record point to a copy of its value.
+pub(super) fn set_pointer(row: &mut [u8], pointer: ValuePointer) {
+    assert_eq!(row[0], FORMAT_INDIRECT, "a record without a pointer is given one");
+    let location = [pointer.file, pointer.offset].map(u32::to_le_bytes);
+    let start = row.len() - size_of_val(&location);
+    row[start..].copy_from_slice(location.as_flattened());
 }
 
 /// Returns the part of a row's value that is identical on all replicas. For a record, this includes the value's

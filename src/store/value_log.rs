@@ -1,7 +1,7 @@
 //! The value log: storage for values that are too large to keep in the index.
 //!
 //! A value initially stays in the Raft log segment it was written to. Values that arrive with a snapshot or
-//! are relocated by [garbage collection](super::gc) go into *value files* (`NNNNNNNN.values`), which are
+//! are copied into a [sorted run](super::runs) go into *value files* (`NNNNNNNN.values`), which are
 //! plain concatenations of values. The record in the index holds the file number, offset, length and checksum.
 //!
 //! A value that fails its checksum is never returned. Its row is queued ([`ValueLog::rows_to_repair`]), and
@@ -16,12 +16,14 @@
 use super::disk::{Disk, DiskFile, disk_error};
 use super::fs_util;
 use super::record::{self, ValuePointer};
+use super::state::WriteBatch;
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Values larger than this many bytes are stored in the value log. Storing 1 KiB values inline would reduce
@@ -31,8 +33,9 @@ pub const MAX_INLINE_SIZE: usize = 256;
 const VALUE_FILE_SIZE: u32 = 64 << 20;
 /// Buffer size of [`ValueLog::read_range`], in bytes.
 const READ_BUFFER_SIZE: usize = 64 << 10;
-/// Maximum number of cached file handles.
-const MAX_OPEN_FILES: usize = 256;
+/// The cached file handles take at most one in this many of the process's file descriptors. A job in key order reads
+/// from every sorted run at once, and the kernel keeps its state of readahead with the handle.
+const DESCRIPTOR_SHARE: usize = 8;
 /// Maximum number of corrupt values that are tracked for repair.
 const MAX_TRACKED_CORRUPTIONS: usize = 10_000;
 /// The lowest file number of a value file. Lower numbers denote log segments.
@@ -44,6 +47,9 @@ pub struct ValueLog {
     max_inline_size: usize,
     /// Minimum size in bytes of a file that is worth recycling as a segment.
     min_recycle_size: u64,
+    max_open_files: usize,
+    /// See [`ValueLog::set_room_for_runs`].
+    room_for_runs: AtomicU64,
     files: Arc<Mutex<Files>>,
     epoch: RwLock<Arc<Epoch>>,
     /// Maps each row with a corrupt value to `None` while its repair is pending, or to the failure reason.
@@ -65,7 +71,7 @@ struct Files {
     installs: u64,
     /// The first segment created since startup. `referenced` is complete only for this and later segments.
     first_new_segment: u32,
-    /// Segments that have been referenced by at least one row since startup.
+    /// See [`ValueLog::mark_referenced`].
     referenced: BTreeSet<u32>,
     /// See [`ValueLog::last_gc_scan`].
     last_gc_scan: (u64, u64),
@@ -82,6 +88,11 @@ struct Epoch {
 
 /// A guard that prevents the deletion of all files that were live when the guard was created.
 pub struct ValueLogPin(#[expect(dead_code, reason = "held only to keep the epoch alive")] Arc<Epoch>);
+
+/// Returns whether `file` is the number of a log segment, as opposed to a value file.
+pub(super) fn is_segment(file: u32) -> bool {
+    file < VALUE_FILE_BASE
+}
 
 /// Returns the name of a segment or value file.
 fn file_name(number: u32) -> String {
@@ -126,6 +137,8 @@ impl ValueLog {
             disk,
             max_inline_size,
             min_recycle_size: u64::from(segment_size / 4 * 3),
+            max_open_files: crate::system::open_file_limit() / DESCRIPTOR_SHARE,
+            room_for_runs: AtomicU64::new(u64::MAX),
             files,
             epoch: RwLock::new(epoch),
             rows_to_repair: Mutex::default(),
@@ -251,7 +264,7 @@ impl ValueLog {
     }
 
     /// Appends the `length` bytes at `pointer` to `bytes`.
-    fn read(&self, pointer: ValuePointer, length: usize, bytes: &mut Vec<u8>) -> Result<()> {
+    pub(super) fn read(&self, pointer: ValuePointer, length: usize, bytes: &mut Vec<u8>) -> Result<()> {
         let read_error = |cause: io::Error| match cause.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE) => {
                 Error::new(ErrorCode::Overloaded, "this node has too many open files").hint("retry later")
@@ -284,8 +297,11 @@ impl ValueLog {
         }
         let file = self.disk.open(&file_name(number))?;
         let mut files = self.files.lock();
-        if files.open.len() >= MAX_OPEN_FILES {
-            files.open.clear();
+        // Any handle will do. A job that reads more runs than there are handles then still finds most of them open.
+        if files.open.len() >= self.max_open_files
+            && let Some(other) = files.open.keys().next().copied()
+        {
+            files.open.remove(&other);
         }
         files.open.insert(number, file.clone());
         Ok(file)
@@ -296,13 +312,40 @@ impl ValueLog {
         length > self.max_inline_size
     }
 
-    /// Records that a row points into `file`.
-    pub fn mark_referenced(&self, file: u32) {
-        self.files.lock().referenced.insert(file);
+    /// Records that the pointers in `batch` are about to reach the index. From now on, their segments can be deleted only
+    /// after a scan of it.
+    pub fn mark_referenced(&self, batch: &WriteBatch) {
+        let mut previous = None;
+        for (row, contents) in &batch.changes {
+            let Some((pointer, ..)) =
+                contents.as_ref().and_then(|contents| record::row_pointer(row, contents))
+            else {
+                continue;
+            };
+            if previous.replace(pointer.file) != Some(pointer.file) {
+                self.mark_file_referenced(pointer.file);
+            }
+        }
     }
 
-    /// Returns the segments in `files` that no row has ever referenced, because all their values are inline.
-    /// They can be deleted without scanning the index.
+    /// Like [`ValueLog::mark_referenced`], for one pointer into `file`.
+    pub(super) fn mark_file_referenced(&self, file: u32) {
+        if is_segment(file) {
+            self.files.lock().referenced.insert(file);
+        }
+    }
+
+    /// Sets how many bytes a drain of the write buffer may copy. With 0, a copy that is in progress ends too.
+    pub fn set_room_for_runs(&self, bytes: u64) {
+        self.room_for_runs.store(bytes, Ordering::Relaxed);
+    }
+
+    pub(super) fn room_for_runs(&self) -> u64 {
+        self.room_for_runs.load(Ordering::Relaxed)
+    }
+
+    /// Returns the segments in `files` that the index has never referenced, because all their values are inline, were
+    /// overwritten in the write buffer, or were copied into a run. They can be deleted without scanning the index.
     pub(super) fn unreferenced_segments(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
         let tracked = self.files.lock();
         files
@@ -448,12 +491,20 @@ impl ValueLogWriter {
         if body.len() <= self.values.max_inline_size {
             return Ok(Cow::Borrowed(value));
         }
-        let pointer =
-            self.append(body).map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))?;
-        Ok(Cow::Owned(record::encode_indirect(header, pointer, body.len())))
+        Ok(Cow::Owned(record::encode_indirect(header, self.append(body)?, body.len())))
     }
 
-    fn append(&mut self, value: &[u8]) -> io::Result<ValuePointer> {
+    /// Appends a value. The pointer must not become visible before [`ValueLogWriter::sync`] returns.
+    pub(super) fn append(&mut self, value: &[u8]) -> Result<ValuePointer> {
+        self.try_append(value).map_err(|cause| disk_error(&*self.values.disk, "write", "", cause))
+    }
+
+    /// Returns whether all values so far have been written out.
+    pub(super) fn is_between_writes(&self) -> bool {
+        self.buffer.is_empty()
+    }
+
+    fn try_append(&mut self, value: &[u8]) -> io::Result<ValuePointer> {
         if self.file.is_none() || self.offset as usize + self.buffer.len() > VALUE_FILE_SIZE as usize {
             self.flush_buffer()?;
             self.start_file()?;
@@ -600,7 +651,6 @@ mod tests {
         match entry.data.len() {
             1 => rows.delete(row),
             length if state.value_log().should_separate(length - 1) => {
-                state.value_log().mark_referenced(pointer.file);
                 let pointer = ValuePointer { offset: pointer.offset + 1, ..pointer };
                 let value = &entry.data[1..];
                 let header = encode(&Meta { checksum: checksum(value), ..Meta::default() }, &[]);
@@ -610,6 +660,7 @@ mod tests {
         }
         let counters = [entry.index.to_le_bytes(), entry.term.to_le_bytes()].concat();
         rows.put(keys::COUNTERS_ROW.to_vec(), counters);
+        state.value_log().mark_referenced(&rows);
         state.write(&rows)
     }
 

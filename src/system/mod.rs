@@ -84,6 +84,11 @@ pub fn memory_limit() -> usize {
     usize::try_from(*MEMORY_LIMIT).unwrap_or(usize::MAX)
 }
 
+/// Returns the number of file descriptors that this process may use.
+pub fn open_file_limit() -> usize {
+    getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize)
+}
+
 /// Scales a memory budget of `full` bytes down proportionally if less than 2 GiB of memory is available.
 pub fn scale_to_memory(full: usize) -> usize {
     scale_budget(full, *MEMORY_LIMIT)

@@ -18,15 +18,17 @@ use catstore::internals::replica::raft::queue::QueueLimits;
 use catstore::internals::replica::raft::snapshot::Offer;
 use catstore::internals::replica::{Snapshot, StateMachine, Ticket, parse_payload};
 use catstore::internals::store::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
-use catstore::internals::store::gc;
-use catstore::internals::store::keys::{COUNTERS_ROW, decode_applied, decode_member};
+use catstore::internals::store::keys::{self, COUNTERS_ROW, decode_applied, decode_member};
 use catstore::internals::store::log::{LogSync, LogWrite, RaftLog, SegmentLog};
-use catstore::internals::store::state::WriteBatch;
+use catstore::internals::store::memtable::RunLimits;
+use catstore::internals::store::state::{State, WriteBatch};
+use catstore::internals::store::{gc, record};
 use catstore_client::api::RaftRole;
 use catstore_client::error::{Error, ErrorCode, Result};
 use protobuf::Message as _;
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType};
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
@@ -258,6 +260,11 @@ impl<M: SimMachine> Node<M> {
             flush_bytes: self.log_limits.0,
             retained_log_bytes: self.log_limits.1,
             memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 20_000) as usize },
+            runs: RunLimits {
+                max_small_value: sys.between(10, 2000) as usize,
+                min_bytes: sys.between(0, 200) as usize,
+                max_bytes: sys.between(200, 10_000) as usize,
+            },
             history: sys.history,
             run: Run { starts: self.generation, id: sys.random.next_u64() },
             probation: if self.is_rolled_back { Probation::among_others() } else { Probation::default() },
@@ -655,7 +662,15 @@ impl<M: SimMachine> Node<M> {
             low_disk_space: sys.one_in(3),
             copy_budget: u64::MAX,
         };
+        let is_checked = sys.one_in(8);
+        let before = if is_checked { value_pointers(&*state) } else { Ok(Vec::new()) };
         let flushed = if sys.bug == Bug::TruncateWithoutFlush { Ok(()) } else { state.flush() };
+        if is_checked
+            && flushed.is_ok()
+            && value_pointers(&*state).is_ok_and(|after| before.is_ok_and(|before| before != after))
+        {
+            sys.count("values copied by a drain");
+        }
         let mut relocate = |values: Vec<gc::Relocation>| {
             sys.count("value relocated");
             if values.iter().any(|value| decode_member(&value.row).is_some()) {
@@ -664,8 +679,9 @@ impl<M: SimMachine> Node<M> {
             process.member.relocate(&values)
         };
         let done = flushed.and_then(|()| gc::collect(&*rows, options, &mut relocate, &|| is_applying));
-        match done {
-            Ok(_) => self.job(sys, move |process, now| process.member.flushed(now, index)),
+        // A follower serves no reads, so nothing else would notice that it has lost a value.
+        match done.and_then(|_| if is_checked { check_values(&*rows) } else { Ok(()) }) {
+            Ok(()) => self.job(sys, move |process, now| process.member.flushed(now, index)),
             Err(error) => self.handle_error(sys, "flush", &error),
         }
     }
@@ -814,6 +830,26 @@ impl<M: SimMachine> Process<M> {
     pub fn rejection(&self, error: Error) -> Response {
         Response::Rejected(error, Some(self.status.leader).filter(|leader| *leader != 0))
     }
+}
+
+/// Returns the rows of `state` that point into the value log, with their contents.
+fn value_pointers(state: &dyn State) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    let mut rows = Vec::new();
+    state.scan(keys::ALL.0, keys::ALL.1, &mut |row, contents| {
+        if keys::holds_value(row) && record::decode_meta(contents).is_ok_and(|(meta, _)| meta.indirect) {
+            rows.push((row.to_vec(), contents.to_vec()));
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(rows)
+}
+
+/// Checks that every pointer of `state` leads to its value.
+fn check_values(state: &dyn State) -> Result<()> {
+    for (row, contents) in value_pointers(state)? {
+        state.value_log().resolve(&row, &contents)?;
+    }
+    Ok(())
 }
 
 /// Returns either the production limits or much smaller ones. With the smaller limits, ordinary requests count as

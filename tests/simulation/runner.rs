@@ -92,6 +92,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "TTL renewed during a migration",
     "upload abandoned",
     "value relocated",
+    "values copied by a drain",
     "waiter released by a failover",
     "waiter released by a migration",
     "waiter served by a write",

@@ -389,7 +389,6 @@ fn materialize(
                 && state.value_log().should_separate(value.len())
                 && let Some(position) = codec::position(&payload.bytes, value)
             {
-                state.value_log().mark_referenced(file);
                 let pointer = ValuePointer { file, offset: offset + position as u32 };
                 record::encode_indirect(header, pointer, value.len())
             } else {

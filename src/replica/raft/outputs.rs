@@ -9,8 +9,8 @@ use super::snapshot::{Fetch, Offer};
 use super::task::Task;
 use crate::error::Result;
 use crate::replica::machine::Ticket;
-use crate::store::log::LogSync;
-use crate::store::memtable::{Memtable, SpawnFn};
+use crate::store::log::{LogSync, RaftLog};
+use crate::store::memtable::{Memtable, RunLimits, SpawnFn};
 use crate::store::state::{State, View};
 use crate::system::{scale_to_memory, spawn};
 use raft::eraftpb::Message;
@@ -71,6 +71,8 @@ pub struct MemberConfig {
     pub history: HistoryLimits,
     /// The size at which the memtable is drained.
     pub memtable_bytes: usize,
+    /// When a drain of the memtable copies its values into key order.
+    pub runs: RunLimits,
     /// Runs the tasks that drain the memtable and free its tables.
     pub spawn: SpawnFn,
     /// Whether to confirm leadership with a quorum even while the lease is valid.
@@ -94,14 +96,16 @@ impl MemberConfig {
             retained_log_bytes: 512 << 20,
             history: HistoryLimits::NONE,
             memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
+            runs: RunLimits::default(),
             spawn: |work| spawn("index", work),
             quorum_reads: false,
             queue: QueueLimits::default(),
         }
     }
 
-    pub fn with_memtable(&self, state: Arc<dyn State>) -> Arc<dyn State> {
-        Memtable::new(state, self.memtable_bytes, self.spawn)
+    /// Puts a memtable in front of `state`, which has the entries of `log` up to the index `applied`.
+    pub fn with_memtable(&self, state: Arc<dyn State>, log: &dyn RaftLog, applied: u64) -> Arc<dyn State> {
+        Memtable::with_runs(state, self.memtable_bytes, self.spawn, self.runs, log.data_after(applied))
     }
 }
 

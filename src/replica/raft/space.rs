@@ -87,6 +87,12 @@ impl DiskAdmission {
         self.free.is_some_and(|free| free.bytes.saturating_sub(batch) < self.required(grows))
     }
 
+    /// Returns how many bytes can be taken before space [is short](DiskAdmission::is_short).
+    pub fn spare_bytes(&self) -> u64 {
+        let needed = self.reserve.saturating_add(BATCH_MARGIN);
+        self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(needed))
+    }
+
     /// Whether writes must wait for the history to be released, or for GC. The space of the history cannot simply be
     /// counted as free, because it may still contain live values and the log must never run out of disk space.
     pub fn must_wait(&self, grows: bool) -> bool {

@@ -19,7 +19,7 @@ use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::keys::RowKey;
-use crate::system::{lower_thread_priority, memory_limit, scale_to_memory, spawn};
+use crate::system::{lower_thread_priority, memory_limit, open_file_limit, scale_to_memory, spawn};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
 use ::leveldb::database::cache::Cache;
@@ -34,7 +34,6 @@ use leveldb_sys as sys;
 use parking_lot::Mutex;
 use quick_cache::sync::GuardResult;
 use quick_cache::{OptionsBuilder, Weighter};
-use rustix::process::{Resource, getrlimit};
 use std::borrow::Cow;
 use std::ffi::{CStr, c_char, c_void};
 use std::fs::{self, File};
@@ -779,8 +778,8 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
 /// Returns the limit on open tables, each of which takes a file descriptor and memory for its index and filter. A
 /// read from a table that is not open has to load them first.
 fn max_open_tables() -> i32 {
-    let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-    (memory_limit() / MEMORY_PER_OPEN_TABLE).min(files / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32
+    (memory_limit() / MEMORY_PER_OPEN_TABLE).min(open_file_limit() / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES)
+        as i32
 }
 
 /// Returns a key that sorts after all rows, used to form an empty range.

@@ -175,6 +175,10 @@ pub trait RaftLog: Send {
     /// Returns the location of the data of the entry at `index`, or `None` if the log does not contain it.
     fn data_pointer(&self, index: u64) -> Option<ValuePointer>;
 
+    /// Returns a location that is after the data of the entries up to `index`, and not after that of any later entry, present
+    /// or future. `index` must be at least `truncated().index`.
+    fn data_after(&self, index: u64) -> ValuePointer;
+
     /// Returns the oldest segment that the log needs. Earlier segments matter only to the value log.
     fn first_segment(&self) -> u32;
 

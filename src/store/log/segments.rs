@@ -37,7 +37,7 @@ pub const MAX_ENTRY_SIZE: usize = 16 << 20;
 /// Size in bytes at which a new segment is started.
 pub const SEGMENT_SIZE: u32 = 64 << 20;
 /// Maximum number of files kept for recycling.
-const MAX_RECYCLED_FILES: usize = 2;
+const MAX_RECYCLED_FILES: usize = 4;
 /// When compaction empties the log, a new segment is started if the current one is larger than the segment
 /// size divided by this number.
 const EARLY_ROTATION_DIVISOR: u32 = 64;
@@ -163,9 +163,8 @@ fn spare_names() -> impl Iterator<Item = String> {
 /// Disposes of an unused file: keeps it for recycling if it has at least `min_size` bytes and a spare name is
 /// free, and deletes it otherwise.
 pub(in crate::store) fn recycle_or_remove(disk: &dyn Disk, name: &str, min_size: u64) -> io::Result<()> {
-    let names = disk.list()?;
     let is_large_enough = disk.open(name)?.size()? >= min_size;
-    match spare_names().find(|spare| is_large_enough && !names.contains(spare)) {
+    match spare_names().find(|spare| is_large_enough && disk.open(spare).is_err()) {
         Some(spare) => disk.rename(name, &spare),
         None => disk.remove(name),
     }
@@ -894,6 +893,11 @@ impl RaftLog for SegmentLog {
 
     fn data_pointer(&self, index: u64) -> Option<ValuePointer> {
         self.location(index).map(|location| ValuePointer { file: location.segment, offset: location.data })
+    }
+
+    fn data_after(&self, index: u64) -> ValuePointer {
+        let end = ValuePointer { file: self.last().number, offset: self.last().end };
+        self.data_pointer(index + 1).unwrap_or(end)
     }
 
     fn first_segment(&self) -> u32 {

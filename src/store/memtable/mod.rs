@@ -8,16 +8,23 @@
 //! Tables keep the versions of a row that a view can see, so a view is just the two tables, a sequence number in the
 //! active one, and a view of the underlying state as of the last drain. Neither views nor scans cause a drain. Rows that
 //! are overwritten again and again do not fill a table, and those of a queue are gone before they reach the state.
+//!
+//! A large value stays in the Raft log, and a table holds only a pointer to it. A drain copies such values into key order,
+//! as [`own_values`] explains.
 
+mod own_values;
 mod table;
 #[cfg(test)]
 mod tests;
 
+use super::record::ValuePointer;
 use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch};
-use super::value_log::{ValueLog, ValueLogPin};
+use super::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
+use own_values::OwnValues;
+pub use own_values::RunLimits;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
 use std::ops::ControlFlow;
@@ -55,8 +62,13 @@ pub struct Memtable {
     draining: Mutex<Option<Weak<dyn View>>>,
     /// Whether a background drain has been requested but has not started yet.
     drain_requested: AtomicBool,
+    /// Whether the writer is waiting for a drain, which must then copy no values.
+    is_writer_stalled: AtomicBool,
+    /// The own values of the active table. Must be locked after `layers`.
+    own_values: Mutex<OwnValues>,
     /// The largest [`Layers::limit`].
     limit: usize,
+    runs: RunLimits,
     spawn: SpawnFn,
     this: Weak<Memtable>,
 }
@@ -98,8 +110,25 @@ impl Layers {
 }
 
 impl Memtable {
-    /// Wraps `state` with a buffer of about `limit` bytes. Memory usage is a few times that during a drain.
+    /// Wraps `state` with a buffer of about `limit` bytes. Memory usage is a few times that during a drain. No value
+    /// is ever copied.
     pub fn new(state: Arc<dyn State>, limit: usize, spawn: SpawnFn) -> Arc<Memtable> {
+        let floor = ValuePointer { file: u32::MAX, offset: 0 };
+        Memtable::with_runs(state, limit, spawn, RunLimits::default(), floor)
+    }
+
+    /// Like [`Memtable::new`], but drains write sorted runs. `floor` is where the first entry that `state` lacks begins in the
+    /// Raft log.
+    ///
+    /// The log must keep an entry until the writer has learned of a flush that includes the entry. The writer must not learn of
+    /// one between reading a pointer and writing it.
+    pub fn with_runs(
+        state: Arc<dyn State>,
+        limit: usize,
+        spawn: SpawnFn,
+        runs: RunLimits,
+        floor: ValuePointer,
+    ) -> Arc<Memtable> {
         let base = state.unpinned_view();
         let layers = Layers {
             active: Arc::new(Table::new(spawn)),
@@ -114,7 +143,10 @@ impl Memtable {
             rotations: AtomicU64::new(0),
             draining: Mutex::default(),
             drain_requested: AtomicBool::new(false),
+            is_writer_stalled: AtomicBool::new(false),
+            own_values: Mutex::new(OwnValues::from(floor)),
             limit,
+            runs,
             spawn,
             this: this.clone(),
         })
@@ -129,21 +161,68 @@ impl Memtable {
         self.drain_requested.store(false, SeqCst);
         // Only a drain replaces the layers, so this copy stays current.
         let mut layers = Layers::clone(&self.layers.read());
+        let mut own_values = None;
         if layers.immutable.is_none() && layers.active.sequence() > 0 {
-            let successor = Arc::new(layers.active.successor());
-            layers.immutable = Some(std::mem::replace(&mut layers.active, successor));
-            layers.limit = limit_to_disk(self.limit, &*self.state);
-            layers.rotations += 1;
-            self.rotations.store(layers.rotations, SeqCst);
-            self.publish(layers.clone());
+            own_values = Some(self.rotate(&mut layers));
         }
         let Some(immutable) = layers.immutable.take() else { return Ok(()) };
+
+        // The run is durable before any row points to it, so a crash leaves at most a file without rows.
+        let mut batch = immutable.to_batch();
+        let run = own_values.and_then(|own_values| self.write_run(own_values, &mut batch));
+        self.value_log().mark_referenced(&batch);
         // On error the table stays in the published layers, where readers still find its rows.
-        self.state.write_owned(immutable.to_batch())?;
+        let written = self.state.write_owned(batch).and_then(|()| self.publish_base(layers, replaced_base));
+        // Garbage collection reads the published layers. Before they point to the run, it would take the run for garbage.
+        // After an error, the rows may be on the disk all the same.
+        if let Some(mut run) = run {
+            run.commit();
+        }
+        written
+    }
+
+    /// Makes the active table of `layers` immutable, publishes the result, and returns the own values of that table.
+    fn rotate(&self, layers: &mut Layers) -> OwnValues {
+        let successor = Arc::new(layers.active.successor());
+        layers.immutable = Some(std::mem::replace(&mut layers.active, successor));
+        layers.limit = limit_to_disk(self.limit, &*self.state);
+        layers.rotations += 1;
+        self.rotations.store(layers.rotations, SeqCst);
+
+        // The floor changes under the same lock as the table, so that no write falls between the two.
+        let mut published = self.layers.write();
+        let own_values = self.own_values.lock().rotate();
+        let replaced = std::mem::replace(&mut *published, Arc::new(layers.clone()));
+        drop(published);
+        drop(replaced);
+        own_values
+    }
+
+    /// Copies values as [`OwnValues::copy`] does. A failure only leaves them where they are.
+    fn write_run(&self, own_values: OwnValues, batch: &mut WriteBatch) -> Option<ValueLogWriter> {
+        let is_urgent = || self.is_writer_stalled.load(SeqCst);
+        own_values.copy(batch, self.value_log(), self.runs, &is_urgent).unwrap_or_else(|error| {
+            log::warn!(
+                "cannot sort the latest values, which makes copies and backups of them slower: {error}"
+            );
+            None
+        })
+    }
+
+    /// Publishes `layers` on top of the present rows of the state.
+    fn publish_base(&self, mut layers: Layers, replaced_base: &mut Option<Weak<dyn View>>) -> Result<()> {
         *replaced_base = layers.base.as_ref().ok().map(Arc::downgrade);
         layers.base = Ok(self.state.unpinned_view()?);
         self.publish(layers);
         Ok(())
+    }
+
+    /// Returns how full the active table is, in the units of [`MAX_WRITE_BACKLOG`], which stands for full. `size` is the memory
+    /// of the table.
+    fn fullness(&self, layers: &Layers, size: usize) -> usize {
+        let of_rows = size * MAX_WRITE_BACKLOG / layers.drain_size();
+        let of_values = self.own_values.lock().bytes * MAX_WRITE_BACKLOG / self.runs.max_bytes.max(1);
+        of_rows.max(of_values)
     }
 
     fn publish(&self, layers: Layers) {
@@ -193,14 +272,18 @@ impl State for Memtable {
         let is_draining = |row: &[u8]| {
             layers.immutable.as_ref().is_some_and(|table| table.get(row, Sequence::MAX).is_some())
         };
+        self.own_values.lock().add(&batch, self.value_log());
         let size = layers.active.write(batch, |row| !is_draining(row) && self.state.never_had(row));
-        let limit = layers.drain_size();
+        let fullness = self.fullness(&layers, size);
         drop(layers);
-        if size >= 2 * limit {
+        if fullness >= 2 * MAX_WRITE_BACKLOG {
             // Draining has fallen behind, so stall the writer.
-            return self.drain();
+            self.is_writer_stalled.store(true, SeqCst);
+            let drained = self.drain();
+            self.is_writer_stalled.store(false, SeqCst);
+            return drained;
         }
-        if size >= limit {
+        if fullness >= MAX_WRITE_BACKLOG {
             self.request_drain();
         }
         Ok(())
@@ -216,11 +299,14 @@ impl State for Memtable {
         let mut layers = Layers::clone(&self.layers.read());
         layers.rotations += 1;
         self.rotations.store(layers.rotations, SeqCst);
+        // No table owns the values of this batch. A row that takes one of their pointers inherits it.
+        let mut own_values = self.own_values.lock();
+        own_values.add(&batch, self.value_log());
+        own_values.rotate();
+        drop(own_values);
+        self.value_log().mark_referenced(&batch);
         self.state.write_large(batch)?;
-        *replaced_base = layers.base.as_ref().ok().map(Arc::downgrade);
-        layers.base = Ok(self.state.unpinned_view()?);
-        self.publish(layers);
-        Ok(())
+        self.publish_base(layers, &mut replaced_base)
     }
 
     fn write_backlog(&self) -> usize {
@@ -228,8 +314,7 @@ impl State for Memtable {
             return 0;
         }
         let layers = self.layers.read();
-        let limit = layers.drain_size();
-        layers.active.size().saturating_sub(limit) * MAX_WRITE_BACKLOG / limit
+        self.fullness(&layers, layers.active.size()).saturating_sub(MAX_WRITE_BACKLOG)
     }
 
     fn flush(&self) -> Result<()> {

@@ -1,3 +1,5 @@
+mod runs;
+
 use super::*;
 use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::gc::{GcOptions, collect};

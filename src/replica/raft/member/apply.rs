@@ -123,6 +123,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.unflushed += replay_cost;
             self.core.applied(now, at);
             self.finish_entry(now, at, needs_compaction);
+            if let Some(index) = self.deferred_flush.take() {
+                self.flushed(now, index)?;
+            }
         }
         if self.can_catch_up() {
             let Progress { consumed, committed, .. } = self.progress;
@@ -227,7 +230,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.core.applied(now, at);
             }
             Effect::Replace(rows) => {
-                self.state = self.config.with_memtable(self.generations.replace(&rows, self.core.log_mut())?);
+                let replaced = self.generations.replace(&rows, self.core.log_mut())?;
+                self.state = self.config.with_memtable(replaced, self.core.log(), at.index);
                 self.core.applied(now, at);
                 // A new generation is durable when it goes live, so the log can be truncated immediately.
                 self.replicated = entry.index.min(self.core.lowest_needed(now).saturating_sub(1));

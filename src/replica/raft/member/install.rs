@@ -96,7 +96,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let membership = Membership { config: meta.get_conf_state().clone(), index: at.index };
         self.core.log_mut().reset(at, membership, built.persist())?;
         self.snapshot = None;
-        self.state = self.config.with_memtable(self.generations.activate(built));
+        self.state = self.config.with_memtable(self.generations.activate(built), self.core.log(), at.index);
         let former = std::mem::replace(&mut self.machine, M::load(&*self.state, &self.machine_config)?);
         self.machine.inherit_local_state(&former);
         if self.machine.position() != at {

@@ -119,6 +119,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     unflushed: u64,
     flushing: bool,
     flushed: u64,
+    /// The index of a flush that has ended while a task was writing rows.
+    deferred_flush: Option<u64>,
     /// The log may be truncated up to this index after the next flush. See [`Member::trim_log`].
     trim_index: u64,
     /// The entries up to this index are needed only as history.
@@ -154,10 +156,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         log: L,
         generations: G,
     ) -> Result<Member<M, L, G>> {
-        let state = config.with_memtable(generations.live());
-        let machine = M::load(&*state, &machine_config)?;
+        let stored = generations.live();
+        let machine = M::load(&*stored, &machine_config)?;
         validate_log(&log, machine.position())?;
         let applied = machine.position().index;
+        let state = config.with_memtable(stored, &log, applied);
         let core = Core::new(config.id, config.incarnation, applied, config.seed, config.now, log)?;
         let mut member = Member {
             lineage: Lineage::load(&*state)?,
@@ -198,6 +201,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             unflushed: 0,
             flushing: false,
             flushed: 0,
+            deferred_flush: None,
             trim_index: 0,
             replicated: 0,
             history: History::new(config.history),
@@ -422,6 +426,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// A storage failure. The member must not be used again.
     pub fn flushed(&mut self, now: u64, index: u64) -> Result<()> {
         assert!(index <= self.machine.position().index, "entry {index} was flushed before it was applied");
+        // The task may have read a pointer that the flush has replaced since. Its segment must stay until the task has
+        // written it.
+        if self.is_applying() {
+            self.deferred_flush = Some(index);
+            return Ok(());
+        }
         self.flushing = false;
         // Retain one flush interval, and whatever active peers need.
         let alone = self.core.is_only_member();
@@ -525,6 +535,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.space = space;
         self.space.of_quorum = of_quorum;
         self.handover.health.space = space.space();
+        self.state.value_log().set_room_for_runs(space.spare_bytes() / 2);
     }
 
     /// Tells the member how well its process is served by its CPUs.
@@ -582,6 +593,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Flushes the state and returns the stores. A failed flush is reported again when they are closed.
     pub fn into_stores(self) -> (L, G) {
+        // A shutdown has no time to copy values.
+        self.state.value_log().set_room_for_runs(0);
         let _ = self.state.flush();
         (self.core.into_log(), self.generations)
     }

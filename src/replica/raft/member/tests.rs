@@ -6,14 +6,17 @@ use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, TICK_MS, term_number};
 use crate::replica::raft::envelope::Header;
 use crate::replica::raft::outputs::Probation;
 use crate::replica::raft::snapshot::{self, Offer};
-use crate::replica::test_machine::{Reply, Request, TestMachine, initial_rows, put};
+use crate::replica::test_machine::{Reply, Request, TestMachine, copy_payload, initial_rows, put};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
+use crate::store::gc::{self, GcOptions};
 use crate::store::log::SegmentLog;
+use crate::store::memtable::RunLimits;
 use crate::store::state::GenerationBuilder as _;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, EntryType};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Barrier;
 
 type TestMember = Member<TestMachine, SegmentLog, MemoryGenerations>;
 
@@ -319,6 +322,46 @@ fn old_copy_does_not_lead_after_a_long_replay() {
     group.tick();
     assert!(group.members[&1].is_on_probation() && !group.is_leader(1));
     group.ticks_until(|group| group.is_leader(1));
+}
+
+#[test]
+fn flush_releases_no_segment_while_a_task_holds_a_pointer_into_it() {
+    let runs = RunLimits { min_bytes: 1, ..RunLimits::default() };
+    let mut group = Group::converged_with(1, |config| MemberConfig { runs, ..config });
+    // `A` gets a segment to itself.
+    for (key, byte) in [("before", 1), ("A", 2), ("after", 3)] {
+        group.submit(1, byte.into(), Request::Put(key.into(), vec![byte; 20_000]));
+    }
+    let now = group.now;
+    let member = group.members.get_mut(&1).unwrap();
+    let flushed = member.machine().position().index;
+    let pause = Arc::new(Barrier::new(2));
+    member.machine.pause = Some(pause.clone());
+    member.core.propose(Part { number: 1, count: 1 }.encode(), copy_payload("A", "B").into()).unwrap();
+    let task = member.run(now, &mut Outbox::default()).unwrap().tasks.remove(0);
+
+    // The task has read the pointer of `A` when a flush moves the value, and a collection follows.
+    let task = std::thread::spawn(move || task.run(&|| 0));
+    pause.wait();
+    let state = member.state();
+    state.flush().unwrap();
+    member.flushed(now, flushed).unwrap();
+    let options = GcOptions {
+        first_segment: member.core().log().first_segment(),
+        install_count: 0,
+        garbage_allowance: 1 << 30,
+        force_scan: false,
+        low_disk_space: false,
+        copy_budget: 0,
+    };
+    gc::collect(&*state, options, &mut |_| Ok(()), &|| false).unwrap();
+    pause.wait();
+    task.join().unwrap();
+
+    group.tick();
+    state.value_log().delete_unpinned(&|| false);
+    assert_eq!(state.record(b"B").unwrap().unwrap().value(), [2; 20_000]);
+    assert_eq!(group.members[&1].core().log().truncated().index, flushed);
 }
 
 #[test]
