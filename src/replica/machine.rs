@@ -328,6 +328,11 @@ pub trait StateMachine: Send + Sized + 'static {
         0
     }
 
+    /// The approximate size of all rows with their values, in bytes.
+    fn size_of_snapshot(&self) -> u64 {
+        self.size_of_state()
+    }
+
     /// Returns the last entry that an archiver no longer needs, if there is an archiver.
     fn archived(&self) -> Option<u64> {
         None

@@ -12,14 +12,14 @@
 //! # Snapshot transfer
 //!
 //! A member that needs entries which the leader has truncated receives a Raft snapshot. The leader takes a
-//! view of its state, and sends only the view's name (a random id, the index and the term) in Raft's message:
+//! view of its state, and sends only the view's name (a random id, the index, the term and the size) in Raft's message:
 //!
-//! 1. The member fetches the rows in order, in checksummed chunks of 6 MiB, and resumes after the last row if
-//!    the connection breaks. Each value is verified before it is sent. Only a few chunks are in memory at a
-//!    time.
-//! 2. The member writes the rows to a new *generation* (a separate LevelDB instance). While that is being made
-//!    durable, the member sends a keep-alive every 3 seconds. After 15 seconds without a request, the leader
-//!    reports the transfer to Raft as failed.
+//! 1. Unless its disk has no room for them, the member fetches the rows in order, in checksummed chunks of up to 6 MiB or one
+//!    second. It resumes after the last row if the connection breaks. Each value is verified before it is sent. Only a few
+//!    chunks are in memory at a time.
+//! 2. The member writes the rows to a new *generation* (a separate LevelDB instance). Meanwhile, each of its envelopes
+//!    names the snapshot. So the source keeps the view even if it is no longer the leader, and a new leader waits for the
+//!    transfer. Three seconds after the last such envelope, the leader tries the log again, and then another snapshot.
 //! 3. Until the generation is durable, the leader's snapshot message is treated only as a heartbeat. It is then
 //!    passed to Raft, as if the *current* leader had sent it. A snapshot holds only committed entries, so a leader
 //!    change does not invalidate it.
@@ -33,12 +33,8 @@
 //! # Log retention
 //!
 //! In a single-member group, the log is truncated at every flush. Otherwise each member also retains the entries
-//! from the previous flush interval, in case it becomes the leader. A leader additionally retains the entries needed
-//! by any peer that was active in the last 15 seconds.
-//!
-//! Retention is limited to a quarter of the free disk space (between 512 MiB and 16 GiB) and two million entries.
-//! The limit must be large because a member needs everything that was written during its snapshot transfer, and it
-//! must be bounded because the whole log is read at startup. A long log is truncated early when the disk is full.
+//! from the previous flush interval. That is all that a restart reads. Beyond it, every member keeps the entries that another
+//! one [claims](raft::claims) because it is absent, slow or receiving a snapshot, for as long as the disk has room for them.
 //!
 //! Every member also retains recent entries for watchers, within its [`HistoryLimits`]. That allowance shrinks
 //! to nothing as the disk fills up, well before writes are rejected.

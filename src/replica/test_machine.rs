@@ -51,6 +51,8 @@ pub(super) struct TestMachine {
     counters: Counters,
     /// Returned as due background work at every tick.
     pub(super) background: Option<Request>,
+    /// Reported as the size of the state.
+    pub(super) size: u64,
     /// A copy meets this barrier twice after it has read its source.
     pub(super) pause: Option<Arc<Barrier>>,
 }
@@ -104,7 +106,7 @@ impl StateMachine for TestMachine {
             std::array::from_fn(|field| u64::from_le_bytes(row.as_chunks().0[field]));
         let position = Position { index, term };
         let counters = Counters { keys, version };
-        Ok(TestMachine { position, clock, counters, background: None, pause: None })
+        Ok(TestMachine { position, clock, counters, ..TestMachine::default() })
     }
 
     fn position(&self) -> Position {
@@ -151,6 +153,10 @@ impl StateMachine for TestMachine {
 
     fn due(&self, _clock: u64) -> Vec<Request> {
         Vec::from_iter(self.background.clone())
+    }
+
+    fn size_of_state(&self) -> u64 {
+        self.size
     }
 
     fn fork(&mut self) -> TestMachine {

@@ -40,7 +40,7 @@ const CHUNK_LAYOUT_SIZE: usize = 20;
 /// The totals of a collection and its [`FieldExpiry`] rarely take more bytes than this.
 const USUAL_TOTALS_SIZE: usize = 32;
 /// Size of the header without the content type's text.
-const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
+pub const HEADER_SIZE: usize = 1 + 1 + 8 + 8 + 8 + 4 + 2;
 
 /// Maximum chunk size in bytes. Larger values are split into chunks.
 pub const CHUNK_SIZE: usize = 1 << 20;

@@ -10,6 +10,7 @@ use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::raft_id;
 use catstore::internals::replica::digest;
+use catstore::internals::replica::raft::claims::ClaimLimits;
 use catstore::internals::replica::raft::core::{Status, TICK_MS};
 use catstore::internals::replica::raft::envelope::{self, Header, Run, Sender};
 use catstore::internals::replica::raft::member::{Member, Part, Task};
@@ -259,6 +260,7 @@ impl<M: SimMachine> Node<M> {
             now: if sys.bug == Bug::VoteAfterRestart { now.saturating_sub(10_000) } else { now },
             flush_bytes: self.log_limits.0,
             retained_log_bytes: self.log_limits.1,
+            claims: ClaimLimits { entries: 2 << sys.between(2, 10), bytes: 4 * self.log_limits.1 },
             memtable_bytes: if sys.one_in(4) { 0 } else { sys.between(0, 20_000) as usize },
             runs: RunLimits {
                 max_small_value: sys.between(10, 2000) as usize,

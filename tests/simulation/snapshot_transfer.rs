@@ -57,9 +57,11 @@ impl<M: SimMachine> Node<M> {
     /// Serves a chunk request.
     fn serve_chunk(&mut self, sys: &mut System, to: u64, chunk: (u64, u64), after: &[u8]) {
         let max_bytes = sys.between(100, 3000) as usize;
+        let is_late = sys.one_in(20);
         let Some(process) = &self.process else { return };
         let offer = process.offers.get(&chunk.0);
-        let data = match offer.map(|offer| snapshot::encode(offer, after, max_bytes)).transpose() {
+        let data = match offer.map(|offer| snapshot::encode(offer, after, max_bytes, &|| is_late)).transpose()
+        {
             Ok(data) => data,
             Err(error) => return self.handle_error(sys, "read a snapshot", &error),
         };
@@ -76,7 +78,7 @@ impl<M: SimMachine> Node<M> {
             at::<M>(sys, to, delay, move |node, sys| node.on_chunk(sys, chunk, data));
         }
         self.job(sys, move |process, now| {
-            process.member.snapshot_used(now, chunk.0, to);
+            process.member.snapshot_used(now, chunk.0);
             Ok(())
         });
     }

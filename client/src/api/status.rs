@@ -65,6 +65,8 @@ pub struct WorkerReport {
     pub incarnation: u64,
     /// Progress of the snapshot that the worker is receiving, or has received since it started.
     pub snapshot: Option<SnapshotProgress>,
+    /// The free space in bytes that is missing, if the worker needs a snapshot and has no room for it.
+    pub snapshot_shortage_bytes: Option<u64>,
     /// The slots that the group owns, according to the applied state.
     pub slots: SlotSet,
     /// Examples of commands that have used database 0 as a whole. While there are any, the group does not let it spread.
@@ -208,8 +210,17 @@ pub struct SnapshotProgress {
     pub total_bytes: u64,
     /// Rows received so far.
     pub rows: u64,
+    /// The average rate so far.
+    pub bytes_per_second: u64,
     /// Whether the snapshot has been installed.
     pub done: bool,
+}
+
+impl SnapshotProgress {
+    /// Estimates the seconds that remain. Returns `None` until the rate is known.
+    pub fn remaining_seconds(&self) -> Option<u64> {
+        self.total_bytes.saturating_sub(self.bytes).checked_div(self.bytes_per_second)
+    }
 }
 
 /// A worker's topology entry and latest heartbeat.

@@ -1104,7 +1104,7 @@ mod tests {
     #[test]
     fn role_shows_snapshot_progress() {
         let mut report = worker(1, RaftRole::Learner, true).report.unwrap();
-        report.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, rows: 1, done: false });
+        report.snapshot = Some(SnapshotProgress { bytes: 45, total_bytes: 100, ..Default::default() });
         assert_eq!(role(&report), "copying 45%");
         report.snapshot = None;
         assert_eq!(role(&report), "learner");

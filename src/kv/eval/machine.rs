@@ -318,6 +318,10 @@ impl StateMachine for Keyspace {
         self.applied.counters.bytes + self.applied.counters.unreferenced_bytes
     }
 
+    fn size_of_snapshot(&self) -> u64 {
+        self.size_of_state() + self.applied.counters.keys * record::HEADER_SIZE as u64
+    }
+
     fn archived(&self) -> Option<u64> {
         self.applied.control.archive.as_ref().filter(|hold| !hold.is_restored).map(|hold| hold.released)
     }

@@ -116,10 +116,8 @@ pub struct RaftEnvelope {
 pub struct SnapshotChunkRequest {
     pub kind: NodeKind,
     pub snapshot_id: u64,
-    /// The Raft ID of the receiving member.
-    pub member: u64,
-    /// The last row received. If `None`, the request only keeps the snapshot alive.
-    pub after: Option<Blob>,
+    /// The last row received, or empty for the first chunk.
+    pub after: Blob,
 }
 
 #[derive(Serialize, Deserialize)]

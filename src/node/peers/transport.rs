@@ -1,8 +1,9 @@
 //! Carries the messages of one replica to the other members of its Raft group.
 
 use super::endpoints::{RaftAppend, RaftControl, RaftEnvelope, Row, SnapshotChunk, SnapshotChunkRequest};
-use super::{Peers, call};
+use super::{Peers, call, describe_failure};
 use crate::api::NodeKind;
+use crate::clock::Instant;
 use crate::cluster::membership::index_of;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
@@ -14,8 +15,12 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Timeout for fetching a snapshot chunk or a row.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for fetching a row.
+const ROW_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for fetching a snapshot chunk from a member that shows signs of life. A chunk takes a second, but the source may
+/// have to step over any number of deleted rows first.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
+const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// Receives the Raft ID of a member to which messages may have been lost.
 type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;
@@ -155,15 +160,17 @@ impl PeerTransport for Transport {
         }
     }
 
-    fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: Option<&[u8]>) -> Result<Bytes> {
-        let after = after.map(|row| Blob(Bytes::copy_from_slice(row)));
+    fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: &[u8]) -> Result<Bytes> {
+        let address = self.address(from)?;
         let request =
-            SnapshotChunkRequest { kind: self.kind, snapshot_id, member: self.local_member(), after };
-        Ok(call::<SnapshotChunk>(&self.client, &self.address(from)?, &request, FETCH_TIMEOUT)?.0)
+            SnapshotChunkRequest { kind: self.kind, snapshot_id, after: Blob(Bytes::copy_from_slice(after)) };
+        let deadline = Instant::now() + CHUNK_TIMEOUT;
+        let reply = self.client.call_blocking::<SnapshotChunk>(&address, &request, deadline, MAX_SILENCE);
+        Ok(reply.map_err(|error| describe_failure(error, &address))?.0)
     }
 
     fn fetch_row(&self, from: u64, envelope: Bytes) -> Result<Bytes> {
-        Ok(call::<Row>(&self.client, &self.address(from)?, &Blob(envelope), FETCH_TIMEOUT)?.0)
+        Ok(call::<Row>(&self.client, &self.address(from)?, &Blob(envelope), ROW_TIMEOUT)?.0)
     }
 
     fn is_removed(&self, member: u64) -> bool {

@@ -30,7 +30,7 @@ pub(super) async fn serve(node: &Node, request: Blob) -> Result<Blob> {
         ArchiveRequest::ReadLog { group, from } => read_log(node, group, from).await,
         ArchiveRequest::ReadRows { backup, after } => {
             let replica = node.replica()?;
-            offload(move || replica.backup_chunk(backup, &after)).await
+            offload(move || replica.snapshot_chunk(backup, &after)).await
         }
     }
 }

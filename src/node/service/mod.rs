@@ -238,10 +238,9 @@ async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> R
             RpcReply::new::<Claims>(&clients.iter().map(|client| table.contest(client)).collect())
         }
         Method::SnapshotChunk => {
-            let SnapshotChunkRequest { kind, snapshot_id, member, after } =
-                request.decode::<SnapshotChunk>()?;
+            let SnapshotChunkRequest { kind, snapshot_id, after } = request.decode::<SnapshotChunk>()?;
             let store = store_of(node, kind)?;
-            let chunk = blocking(move || store.snapshot_chunk(snapshot_id, member, after.as_deref()));
+            let chunk = blocking(move || store.snapshot_chunk(snapshot_id, &after));
             RpcReply::new::<SnapshotChunk>(&Blob::from(chunk.await?))
         }
         Method::Row => {

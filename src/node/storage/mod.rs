@@ -123,7 +123,7 @@ pub trait Lifecycle: Send + Sync {
     /// See [`Replica::receive`].
     fn receive(&self, envelope: &[u8]) -> Result<()>;
     /// See [`Replica::snapshot_chunk`].
-    fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>>;
+    fn snapshot_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>>;
     /// See [`Replica::probe_disk`].
     fn probe_disk(&self);
 }
@@ -353,8 +353,8 @@ impl<M: StateMachine> Lifecycle for Store<M> {
         self.replica()?.receive(envelope)
     }
 
-    fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
-        self.replica()?.snapshot_chunk(id, peer, after)
+    fn snapshot_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>> {
+        self.replica()?.snapshot_chunk(id, after)
     }
 
     fn probe_disk(&self) {

@@ -358,6 +358,7 @@ impl Worker {
             // data when they promote another one.
             incarnation: stats.incarnation.max(self.incarnation()),
             snapshot: replica.as_ref().and_then(|replica| replica.snapshot_progress()),
+            snapshot_shortage_bytes: stats.snapshot_shortage,
             slots: published.map(|state| state.slots.assigned_slots()).unwrap_or_default(),
             migration: self
                 .migration

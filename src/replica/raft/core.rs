@@ -22,7 +22,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::store::log::{LogSync, LogWrite, Membership, Position, RaftLog};
 use bytes::Bytes;
 use raft::eraftpb::{ConfChangeV2, ConfState, Entry, HardState, Message, MessageType, Snapshot};
-use raft::{Config, INVALID_ID, ProgressState, RawNode, StateRole};
+use raft::{Config, INVALID_ID, ProgressState, RawNode, SnapshotStatus, StateRole};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -602,19 +602,25 @@ impl<L: RaftLog> Core<L> {
         self.has_caught_up() && !raft.has_pending_conf() && raft.lead_transferee.is_none()
     }
 
-    /// Returns the lowest index that a recently active peer still needs, or `u64::MAX`.
-    pub fn lowest_needed(&self, now: u64) -> u64 {
-        let raft = &self.node.raft;
-        if raft.state != StateRole::Leader {
-            return u64::MAX;
+    /// Returns the indexes of the snapshots that this leader has offered, and whose outcome it does not know yet.
+    pub fn pending_snapshots(&self) -> impl Iterator<Item = u64> {
+        let peers = self.node.raft.prs().iter().map(|(_, progress)| progress);
+        let waiting = peers.filter(|progress| self.is_leader() && progress.state == ProgressState::Snapshot);
+        waiting.map(|progress| progress.pending_snapshot)
+    }
+
+    /// Stops waiting for `peer` to install a snapshot, and tries the log after entry `commit`, which the peer is known to have.
+    /// The peer may have installed an older snapshot from an earlier leader.
+    pub fn end_snapshot(&mut self, peer: u64, commit: u64) {
+        let next = commit.min(self.last_index()) + 1;
+        let is_waiting = |progress: &raft::Progress| progress.state == ProgressState::Snapshot;
+        if !self.is_leader() || !self.node.raft.prs().get(peer).is_some_and(is_waiting) {
+            return;
         }
-        let mut lowest = u64::MAX;
-        for (id, progress) in raft.prs().iter() {
-            if *id != raft.id && self.has_heard_from(*id, now, 10 * ACTIVE_MS) {
-                lowest = lowest.min(progress.matched.max(progress.pending_snapshot) + 1);
-            }
+        self.node.report_snapshot(peer, SnapshotStatus::Failure);
+        if let Some(progress) = self.node.raft.mut_prs().get_mut(peer) {
+            progress.next_idx = progress.next_idx.max(next);
         }
-        lowest
     }
 
     /// Returns whether a message of `peer` has arrived in the last `period` milliseconds.
@@ -630,7 +636,7 @@ impl<L: RaftLog> Core<L> {
     /// Discards the log up to `index`, which must be applied and flushed.
     pub fn truncate_log(&mut self, index: u64) -> Result<()> {
         let index = index.min(self.applied.index);
-        if index > self.node.store().log.truncated().index {
+        if index > self.log().compacted() {
             self.log_mut().compact_to(index)?;
         }
         Ok(())

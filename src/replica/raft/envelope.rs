@@ -12,7 +12,7 @@ use raft::eraftpb::Message;
 use serde::{Deserialize, Serialize};
 use serde_bytes::Bytes;
 
-const VERSION: u8 = 7;
+const VERSION: u8 = 8;
 /// The group id of the masters. The id of a worker group is the index of its first member.
 pub const MASTERS: u32 = u32::MAX;
 
@@ -55,6 +55,10 @@ pub struct Header {
     pub last: Position,
     pub commit: Position,
     pub applied: u64,
+    /// The sender's [claim](super::claims): the last entry that it has for good, or that of the snapshot that it is fetching.
+    pub needs_after: u64,
+    /// The ID of that snapshot.
+    pub fetching: Option<u64>,
     /// See [`super::core::Core::leads_quorum`].
     pub leads_quorum: bool,
     /// Whether the sender is the leader and holds its lease, so that no later leader can have been elected.

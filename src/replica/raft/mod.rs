@@ -3,6 +3,7 @@
 pub mod accounts;
 pub mod change;
 pub mod churn;
+pub mod claims;
 pub mod clock;
 pub mod core;
 pub mod envelope;

@@ -1,6 +1,7 @@
 //! The interface between a [`super::member::Member`] and its host: the replica thread in production, or the
 //! simulator.
 
+use super::claims::ClaimLimits;
 use super::core::Status;
 use super::envelope::{Header, Run};
 use super::history::HistoryLimits;
@@ -64,9 +65,10 @@ pub struct MemberConfig {
     pub wall_clock: u64,
     /// The estimated replay cost, in bytes, at which the state is flushed and the log is truncated.
     pub flush_bytes: u64,
-    /// The log is truncated beyond this size even if a live member still needs it. That member then receives a
-    /// snapshot.
+    /// See [`retained_log_bytes`](super::space::retained_log_bytes).
     pub retained_log_bytes: u64,
+    /// How much of the log can be kept for other members.
+    pub claims: ClaimLimits,
     /// How much of the log is retained for watchers.
     pub history: HistoryLimits,
     /// The size at which the memtable is drained.
@@ -94,6 +96,7 @@ impl MemberConfig {
             wall_clock: 0,
             flush_bytes: MIN_FLUSH_BYTES + seed % FLUSH_JITTER_BYTES,
             retained_log_bytes: 512 << 20,
+            claims: ClaimLimits::default(),
             history: HistoryLimits::NONE,
             memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
             runs: RunLimits::default(),
@@ -167,7 +170,7 @@ pub struct Outputs<R, B> {
     pub offers: Vec<Offer>,
     /// The ids of Raft snapshots that are no longer needed.
     pub released: Vec<u64>,
-    /// A Raft snapshot to fetch. It supersedes any transfer in progress.
+    /// A Raft snapshot to fetch. No other transfer is in progress.
     pub fetch: Option<Fetch<B>>,
     /// Tasks to run.
     pub tasks: Vec<Task>,

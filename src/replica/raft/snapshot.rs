@@ -5,6 +5,7 @@
 //! last chunk, the approximate total size, and the rows with their values. Each request names the last row
 //! received, so a transfer can be resumed.
 
+use super::core::ACTIVE_MS;
 use super::envelope::{seal, unseal};
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::state::{State, View, WriteBatch, try_scan};
@@ -20,11 +21,12 @@ use std::sync::Arc;
 /// The target size of a chunk. A single row may be larger.
 pub const CHUNK_BYTES: usize = 6 << 20;
 const VERSION: u8 = 2;
-/// A transfer has failed if the peer sends no request for this long.
-const PEER_IDLE_MS: u64 = 15_000;
-/// An unused view is released after this time. This is longer than `PEER_IDLE_MS` because a backup may be written
-/// slowly.
-const OFFER_IDLE_MS: u64 = 60_000;
+/// A leader offers a snapshot again if the peer has not said for this long that it is fetching one.
+pub(super) const PEER_IDLE_MS: u64 = 2 * ACTIVE_MS;
+/// How long a failing request for a chunk is retried.
+pub const CHUNK_RETRY_MS: u64 = 60_000;
+/// An unused view is released after this time, when its reader has given up.
+const OFFER_IDLE_MS: u64 = CHUNK_RETRY_MS;
 
 /// Identifies a snapshot. Raft's message carries this instead of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -35,19 +37,21 @@ pub struct SnapshotName {
     pub index: u64,
     /// That entry's term.
     pub term: u64,
+    /// The approximate size of the rows with their values.
+    pub bytes: u64,
 }
 
 impl SnapshotName {
-    /// Layout: id, index and term, each u64 big-endian.
+    /// Layout: id, index, term and size, each u64 big-endian.
     pub fn encode(self) -> Vec<u8> {
-        [self.id, self.index, self.term].iter().flat_map(|number| number.to_be_bytes()).collect()
+        [self.id, self.index, self.term, self.bytes].iter().flat_map(|number| number.to_be_bytes()).collect()
     }
 
     /// Returns `None` if `bytes` has the wrong length.
     pub fn decode(bytes: &[u8]) -> Option<SnapshotName> {
-        let (&[id, index, term], []) = bytes.as_chunks::<8>() else { return None };
-        let [id, index, term] = [id, index, term].map(u64::from_be_bytes);
-        Some(SnapshotName { id, index, term })
+        let (&[id, index, term, size], []) = bytes.as_chunks::<8>() else { return None };
+        let [id, index, term, bytes] = [id, index, term, size].map(u64::from_be_bytes);
+        Some(SnapshotName { id, index, term, bytes })
     }
 
     /// The name of the snapshot that `message` offers.
@@ -56,7 +60,7 @@ impl SnapshotName {
     }
 }
 
-/// A snapshot that the leader holds for transfer.
+/// A snapshot that a member has taken as the leader, and holds for transfer.
 #[derive(Clone)]
 pub struct Offer {
     pub name: SnapshotName,
@@ -64,8 +68,6 @@ pub struct Offer {
     pub view: Arc<dyn View>,
     /// The generation that `view` was taken from.
     pub state: Arc<dyn State>,
-    /// The approximate size of the keys and values.
-    pub bytes: u64,
     /// For a backup, the state machine's in-memory state that corresponds to `view`.
     pub published: Option<Arc<dyn Any + Send + Sync>>,
 }
@@ -83,13 +85,21 @@ pub struct Fetch<B> {
 #[derive(Debug, Default)]
 pub struct Offers {
     held: BTreeMap<u64, u64>,
+    /// The last entry of each held snapshot that is not a backup.
+    indexes: BTreeMap<u64, u64>,
     sent: BTreeMap<u64, u64>,
 }
 
 impl Offers {
-    /// Records that snapshot `id` is held.
-    pub fn hold(&mut self, id: u64, now: u64) {
-        self.held.insert(id, now);
+    /// Records that the snapshot `name` is held.
+    pub fn hold(&mut self, name: SnapshotName, now: u64) {
+        self.held.insert(name.id, now);
+        self.indexes.insert(name.id, name.index);
+    }
+
+    /// Returns the last entry of the oldest snapshot that is held for a member, or `u64::MAX`.
+    pub fn oldest_index(&self) -> u64 {
+        self.indexes.values().copied().min().unwrap_or(u64::MAX)
     }
 
     /// Records that a snapshot message was sent to `peer`.
@@ -97,18 +107,23 @@ impl Offers {
         self.sent.insert(peer, now);
     }
 
-    /// Records a request from `peer` for snapshot `id`.
-    pub fn used(&mut self, id: u64, peer: u64, now: u64) {
-        // This also starts the tracking of a backup.
+    /// Records a request for snapshot `id`. This also starts the tracking of a backup.
+    pub fn used(&mut self, id: u64, now: u64) {
         self.held.insert(id, now);
-        if let Some(last) = self.sent.get_mut(&peer) {
+    }
+
+    /// Records that `peer` says that it is fetching snapshot `id`, from this member or from another.
+    pub fn is_being_fetched(&mut self, id: u64, peer: u64, now: u64) {
+        for last in [self.held.get_mut(&id), self.sent.get_mut(&peer)].into_iter().flatten() {
             *last = now;
         }
     }
 
     /// Removes and returns the ids of idle snapshots.
     pub fn expire_held(&mut self, now: u64) -> Vec<u64> {
-        expire(&mut self.held, now, OFFER_IDLE_MS)
+        let expired = expire(&mut self.held, now, OFFER_IDLE_MS);
+        self.indexes.retain(|id, _| !expired.contains(id));
+        expired
     }
 
     /// Removes and returns the peers whose transfer has timed out.
@@ -117,18 +132,14 @@ impl Offers {
     }
 
     /// Removes and returns the ids of all snapshots.
-    pub fn clear(&mut self) -> Vec<u64> {
-        self.sent.clear();
+    pub fn release_all(&mut self) -> Vec<u64> {
+        self.indexes.clear();
         std::mem::take(&mut self.held).into_keys().collect()
     }
 }
 
 fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
-    let is_active = |last: u64| now.saturating_sub(last) <= idle;
-    let (active, expired): (BTreeMap<u64, u64>, BTreeMap<u64, u64>) =
-        std::mem::take(map).into_iter().partition(|(_, last)| is_active(*last));
-    *map = active;
-    expired.into_keys().collect()
+    map.extract_if(.., |_, last| now.saturating_sub(*last) > idle).map(|(key, _)| key).collect()
 }
 
 /// A decoded chunk.
@@ -143,12 +154,14 @@ pub struct Chunk {
     pub bytes: u64,
 }
 
-/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows.
+/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows. The chunk ends sooner once `is_late`
+/// returns `true`, so that a slow disk makes chunks small instead of making their requests time out. It has at least one row
+/// unless it is the last.
 ///
 /// # Errors
 ///
 /// Any error from reading the state, or `Corrupt` if a value does not match its checksum.
-pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
+pub fn encode(offer: &Offer, after: &[u8], size: usize, is_late: &dyn Fn() -> bool) -> Result<Vec<u8>> {
     let mut rows: Vec<(ByteBuf, ByteBuf)> = Vec::new();
     let mut bytes = 0;
     let mut last = true;
@@ -156,7 +169,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
     try_scan(
         |visit| offer.view.scan(&from, keys::END, visit),
         |row, value| {
-            if bytes >= size {
+            if bytes >= size || !rows.is_empty() && is_late() {
                 last = false;
                 return Ok(ControlFlow::Break(()));
             }
@@ -168,7 +181,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize) -> Result<Vec<u8>> {
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    let chunk = postcard::to_extend(&(last, offer.bytes, &rows), vec![VERSION])
+    let chunk = postcard::to_extend(&(last, offer.name.bytes, &rows), vec![VERSION])
         .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a snapshot chunk").cause(error))?;
     Ok(seal(chunk))
 }
@@ -227,11 +240,12 @@ mod tests {
     use proptest::prelude::*;
     use raft::eraftpb::ConfState;
 
+    const NAME: SnapshotName = SnapshotName { id: 1, index: 2, term: 3, bytes: 9 };
+
     fn offer(rows: &WriteBatch) -> Offer {
         let (_, generations) = SimDisk::new(1, ConfState::default(), rows).open();
         let state = generations.live();
-        let name = SnapshotName { id: 1, index: 2, term: 3 };
-        Offer { name, view: state.view().unwrap(), state, bytes: 9, published: None }
+        Offer { name: NAME, view: state.view().unwrap(), state, published: None }
     }
 
     fn record_row(key: &str, value: &[u8], sum: u32) -> (Vec<u8>, Vec<u8>) {
@@ -243,7 +257,7 @@ mod tests {
         let mut all = WriteBatch::default();
         let mut after = Vec::new();
         loop {
-            let chunk = decode(&encode(offer, &after, CHUNK_BYTES).unwrap()).unwrap();
+            let chunk = decode(&encode(offer, &after, CHUNK_BYTES, &|| false).unwrap()).unwrap();
             assert_eq!(chunk.bytes, 9);
             all.changes.extend(chunk.rows.changes);
             if chunk.last {
@@ -255,18 +269,27 @@ mod tests {
 
     #[test]
     fn golden_name() {
-        let name = SnapshotName { id: 1, index: 2, term: 3 };
-        assert_eq!(SnapshotName::decode(&name.encode()), Some(name));
-        assert_eq!(name.encode(), [0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 3]);
+        assert_eq!(SnapshotName::decode(&NAME.encode()), Some(NAME));
+        assert_eq!(NAME.encode(), [1u64, 2, 3, 9].map(u64::to_be_bytes).concat());
+    }
+
+    #[test]
+    fn late_chunk_has_one_row() {
+        let mut rows = WriteBatch::default();
+        rows.put(keys::FLUSH_ROW.to_vec(), vec![1]);
+        rows.put(vec![4, 1], vec![1]);
+        rows.put(vec![4, 2], vec![2]);
+        let chunk = decode(&encode(&offer(&rows), &[], CHUNK_BYTES, &|| true).unwrap()).unwrap();
+        assert_eq!((chunk.end, chunk.last), (Some(vec![4, 1]), false));
     }
 
     #[test]
     fn offers_expire_unless_used() {
         let mut offers = Offers::default();
-        offers.hold(7, 0);
-        offers.hold(8, 0);
+        offers.hold(SnapshotName { id: 7, ..NAME }, 0);
+        offers.hold(SnapshotName { id: 8, ..NAME }, 0);
         offers.sent(2, 0);
-        offers.used(7, 2, PEER_IDLE_MS);
+        offers.is_being_fetched(7, 2, PEER_IDLE_MS);
         assert_eq!(
             (offers.expire_held(OFFER_IDLE_MS + 1), offers.expire_sent(PEER_IDLE_MS + 1)),
             (vec![8], vec![])
@@ -294,7 +317,10 @@ mod tests {
         let mut rows = WriteBatch::default();
         let (row, value) = record_row("cat", b"picture", 1);
         rows.put(row, value);
-        assert_eq!(encode(&offer(&rows), &[], CHUNK_BYTES).unwrap_err().code(), ErrorCode::Corrupt);
+        assert_eq!(
+            encode(&offer(&rows), &[], CHUNK_BYTES, &|| false).unwrap_err().code(),
+            ErrorCode::Corrupt
+        );
     }
 
     #[test]
@@ -309,7 +335,7 @@ mod tests {
         fn flipped_bit_is_detected(position: prop::sample::Index, bit in 0u8..8) {
             let mut rows = WriteBatch::default();
             rows.put(vec![4, 1, 2], vec![3; 20]);
-            let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES).unwrap();
+            let mut chunk = encode(&offer(&rows), &[], CHUNK_BYTES, &|| false).unwrap();
             let position = position.index(chunk.len());
             chunk[position] ^= 1u8 << bit;
             prop_assert_eq!(decode(&chunk).unwrap_err().code(), ErrorCode::Corrupt);

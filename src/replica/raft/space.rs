@@ -17,14 +17,12 @@ pub const BATCH_MARGIN: u64 = WRITE_AMPLIFICATION * MAX_ENTRY_SIZE as u64;
 
 /// The lower bound of [`retained_log_bytes`], unless the disk is small.
 const MIN_RETAINED_LOG_BYTES: u64 = 512 << 20;
-/// The upper bound of [`retained_log_bytes`]. The whole log is read at startup.
-const MAX_RETAINED_LOG_BYTES: u64 = 16 << 30;
 
-/// The maximum size of the log that is retained for lagging members: a quarter of the `free` space. A small
-/// `reserve` indicates a small disk, and lowers the minimum.
+/// The size of the log that is retained for a lagging member, however full the disk is: a quarter of the `free` space, or
+/// more on a nearly full disk. A small `reserve` indicates a small disk, and lowers the minimum.
 pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
     let minimum = MIN_RETAINED_LOG_BYTES.min(reserve / 2);
-    free.map_or(minimum, |free| (free / 4).clamp(minimum, MAX_RETAINED_LOG_BYTES))
+    free.map_or(minimum, |free| (free / 4).max(minimum))
 }
 
 /// Whether writes are being rejected while the log holds `bytes` that could be freed, and there is still
@@ -91,6 +89,11 @@ impl DiskAdmission {
     pub fn spare_bytes(&self) -> u64 {
         let needed = self.reserve.saturating_add(BATCH_MARGIN);
         self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(needed))
+    }
+
+    /// Returns how many bytes a snapshot may take. It may use most of the reserve, because the old state goes afterwards.
+    pub fn room_for_snapshot(&self) -> u64 {
+        self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(self.required(false)))
     }
 
     /// Whether writes must wait for the history to be released, or for GC. The space of the history cannot simply be
@@ -175,7 +178,6 @@ mod tests {
     fn log_may_use_a_quarter_of_the_free_space() {
         let kept = |free| retained_log_bytes(free, 1 << 30);
         assert_eq!((kept(None), kept(Some(0)), kept(Some(8 << 30))), (512 << 20, 512 << 20, 2 << 30));
-        assert_eq!(kept(Some(1 << 50)), 16 << 30);
         assert_eq!(retained_log_bytes(Some(50 << 20), 64 << 20), 32 << 20, "the disk is small");
     }
 

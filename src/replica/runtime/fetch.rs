@@ -1,31 +1,27 @@
 //! Fetches a Raft snapshot into a new generation, in constant memory. The transfer resumes after a connection
-//! failure for as long as the leader holds the snapshot.
+//! failure for as long as its source holds the snapshot, whether or not that is still the leader.
 
 use super::transport::PeerTransport;
 use crate::api::SnapshotProgress;
 use crate::backoff::Backoff;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::raft::snapshot::{self, Chunk, Fetch, SnapshotName};
+use crate::replica::raft::snapshot::{self, CHUNK_RETRY_MS, Chunk, Fetch, SnapshotName};
 use crate::store::state::GenerationBuilder;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::thread::{Builder, sleep};
+use std::thread::Builder;
 use std::time::Duration;
 
-/// How long a failing request for a chunk is retried.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// The interval between keep-alives while the new generation is being synced to disk.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const READ_AHEAD_CHUNKS: usize = 2;
 
 /// Fetches a snapshot and returns the finished generation.
 ///
 /// # Errors
 ///
-/// Returns `NotFound` if the leader has released the snapshot. May also fail with `Unreachable`, `Corrupt`, or a
+/// Returns `NotFound` if the source has released the snapshot. May also fail with `Unreachable`, `Corrupt`, or a
 /// storage error.
 pub fn pull<B: GenerationBuilder>(
     fetch: Fetch<B>,
@@ -44,19 +40,20 @@ pub fn pull<B: GenerationBuilder>(
             .map_err(|cause| {
                 Error::new(ErrorCode::Io, "cannot start the snapshot reader thread").cause(cause)
             })?;
-        let built = write_chunks(&receiver, &mut builder, progress).and_then(|()| builder.finish());
+        let written = write_chunks(&receiver, &mut builder, name, progress);
         finished.store(true, Ordering::Relaxed);
         // Unblocks a reader that is waiting to send.
         drop(receiver);
-        built
+        written
     })?;
+    builder.finish()?;
     if let Some(copied) = &mut *progress.lock() {
         copied.done = true;
     }
     Ok(builder)
 }
 
-/// Fetches all chunks, and then sends keep-alives until `stop` returns true.
+/// Fetches all chunks, or those until `stop` returns true.
 fn read_chunks(
     from: u64,
     name: SnapshotName,
@@ -75,15 +72,6 @@ fn read_chunks(
             return;
         }
     }
-    let mut last_keep_alive = Instant::now();
-    while !stop() {
-        if last_keep_alive.elapsed() > KEEP_ALIVE_INTERVAL {
-            // If the keep-alive is lost, the leader offers another snapshot, but this one can still be installed.
-            let _ = transport.fetch_snapshot_chunk(from, name.id, None);
-            last_keep_alive = Instant::now();
-        }
-        sleep(Duration::from_millis(20));
-    }
 }
 
 fn read_chunk(
@@ -93,29 +81,41 @@ fn read_chunk(
     transport: &dyn PeerTransport,
     stop: &dyn Fn() -> bool,
 ) -> Result<Chunk> {
-    let mut backoff = Backoff::up_to(RETRY_INTERVAL).within(RETRY_TIMEOUT);
+    // The patience counts from the first failure, however long that request has taken.
+    let mut backoff = None;
     while !stop() {
-        match transport
-            .fetch_snapshot_chunk(from, name.id, Some(after))
-            .and_then(|chunk| snapshot::decode(&chunk))
-        {
-            Ok(chunk) => return Ok(chunk),
-            Err(error) if error.code() == ErrorCode::NotFound || !backoff.sleep() => return Err(error),
-            Err(error) => log::warn!("cannot fetch a snapshot chunk, retrying: {error}"),
+        let error = match transport.fetch_snapshot_chunk(from, name.id, after) {
+            Ok(chunk) => match snapshot::decode(&chunk) {
+                Ok(chunk) => return Ok(chunk),
+                Err(error) => error,
+            },
+            Err(error) => error,
+        };
+        if error.code() == ErrorCode::NotFound || transport.is_removed(from) {
+            return Err(error);
+        }
+        let backoff = backoff.get_or_insert_with(|| {
+            log::warn!("cannot fetch a snapshot chunk, retrying: {error}");
+            Backoff::up_to(RETRY_INTERVAL).within(Duration::from_millis(CHUNK_RETRY_MS))
+        });
+        if !backoff.sleep() {
+            return Err(error);
         }
     }
     Err(Error::new(
         ErrorCode::Unreachable,
-        "snapshot transfer canceled: the disk is full, the node is stopping, or the snapshot was superseded",
+        "snapshot transfer canceled: the disk is full, or the node is stopping",
     ))
 }
 
 fn write_chunks<B: GenerationBuilder>(
     receiver: &Receiver<Result<Chunk>>,
     builder: &mut B,
+    name: SnapshotName,
     progress: &Mutex<Option<SnapshotProgress>>,
 ) -> Result<()> {
-    let mut copied = SnapshotProgress { bytes: 0, total_bytes: 0, rows: 0, done: false };
+    let started = Instant::now();
+    let mut copied = SnapshotProgress { total_bytes: name.bytes, ..SnapshotProgress::default() };
     loop {
         *progress.lock() = Some(copied);
         let lost = |_| Error::new(ErrorCode::Unreachable, "the snapshot is truncated");
@@ -124,7 +124,8 @@ fn write_chunks<B: GenerationBuilder>(
         let size = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| row.len() + value.as_ref().map_or(0, Vec::len);
         copied.rows += chunk.rows.changes.len() as u64;
         copied.bytes += chunk.rows.changes.iter().map(size).sum::<usize>() as u64;
-        copied.total_bytes = chunk.bytes.max(copied.bytes);
+        copied.total_bytes = name.bytes.max(copied.bytes);
+        copied.bytes_per_second = copied.bytes * 1000 / (started.elapsed().as_millis() as u64).max(1);
         if chunk.last {
             *progress.lock() = Some(copied);
             return Ok(());

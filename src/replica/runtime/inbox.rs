@@ -111,10 +111,8 @@ pub enum Job<S, B> {
         bytes: u64,
     },
     Unreachable(u64),
-    SnapshotUsed {
-        id: u64,
-        peer: u64,
-    },
+    /// The Raft snapshot or the backup with this ID is still being read.
+    SnapshotUsed(u64),
     Fetched(u64, Option<B>),
     /// The result of flushing a generation: the index up to which it is durable.
     Flushed(Weak<dyn State>, Result<u64>),

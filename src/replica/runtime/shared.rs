@@ -51,6 +51,8 @@ pub struct ReplicaStats {
     pub is_disk_full: bool,
     pub health: Health,
     pub free_bytes: Option<u64>,
+    /// See [`Member::snapshot_shortage`](crate::replica::raft::member::Member::snapshot_shortage).
+    pub snapshot_shortage: Option<u64>,
     /// The incarnation of the group.
     pub incarnation: u64,
     /// The index of the last applied entry.
@@ -139,7 +141,7 @@ pub struct Shared<M: StateMachine> {
     held: Mutex<Vec<Hold<M>>>,
     /// See [`super::handle::Replica::min_deadline`]. It is on the clock of [`now_ms`].
     pub min_deadline: AtomicU64,
-    /// The current or most recent incoming snapshot transfer.
+    /// The incoming snapshot transfer that is in progress, or the last one that has succeeded.
     pub transfer: Mutex<Option<SnapshotProgress>>,
     /// The most recent digests, with the IDs of the instructions that requested them.
     pub digests: Mutex<VecDeque<(u64, Digest)>>,

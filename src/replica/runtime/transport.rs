@@ -22,7 +22,7 @@ pub trait PeerTransport: Send + Sync + 'static {
     /// # Errors
     ///
     /// The peer's error, or `Unreachable`.
-    fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: Option<&[u8]>) -> Result<Bytes>;
+    fn fetch_snapshot_chunk(&self, from: u64, snapshot_id: u64, after: &[u8]) -> Result<Bytes>;
 
     /// Calls [`super::handle::Replica::serve_row`] on member `from`. Blocks for a bounded time.
     ///

@@ -10,7 +10,7 @@ mod sync;
 #[cfg(test)]
 mod tests;
 
-pub use segments::{MAX_ENTRY_SIZE, SEGMENT_SIZE, SegmentLog};
+pub use segments::{MAX_ENTRY_SIZE, MEMORY_PER_ENTRY, SEGMENT_SIZE, SegmentLog};
 pub(super) use segments::{recycle_or_remove, remove_recycled, segment_file_name};
 pub use sync::LogSync;
 
@@ -125,6 +125,9 @@ pub trait RaftLog: Send {
     /// Returns the position of the entry just before the first retained one. In a new log, its index and term are 0.
     fn truncated(&self) -> Position;
 
+    /// Returns the index of the last entry that is gone after a restart. It is at least `truncated().index`.
+    fn compacted(&self) -> u64;
+
     /// Returns the index of the last entry, or `truncated().index` if the log is empty.
     fn last_index(&self) -> u64;
 
@@ -167,6 +170,10 @@ pub trait RaftLog: Send {
     /// on disk as part of the value log.
     fn compact_to(&mut self, index: u64) -> Result<()>;
 
+    /// Keeps the entries after `index` readable although they are compacted, until the next call or a restart. Entries that
+    /// have been discarded do not come back. Does no I/O.
+    fn keep_after(&mut self, index: u64);
+
     /// Installs a snapshot in one synced step: discards all entries, continues after `snapshot`, and
     /// records the membership and the live generation. The current term and vote are kept, and the commit
     /// index is raised to at least that of `snapshot`.
@@ -187,6 +194,9 @@ pub trait RaftLog: Send {
 
     /// Returns the approximate size of the log on disk.
     fn size_bytes(&self) -> u64;
+
+    /// Returns the part of that size that the entries after `index` take. `index` must be at least `truncated().index`.
+    fn bytes_after(&self, index: u64) -> u64;
 
     /// Stores a commit index that [`RaftLog::write`] has deferred, if nothing was written since the previous call. Call this
     /// periodically. A member can defend only those entries against another history that it knows to be committed.

@@ -36,6 +36,8 @@ use std::sync::Arc;
 pub const MAX_ENTRY_SIZE: usize = 16 << 20;
 /// Size in bytes at which a new segment is started.
 pub const SEGMENT_SIZE: u32 = 64 << 20;
+/// The memory that the log needs for each entry that it retains, in bytes.
+pub const MEMORY_PER_ENTRY: usize = size_of::<EntryLocation>();
 /// Maximum number of files kept for recycling.
 const MAX_RECYCLED_FILES: usize = 4;
 /// When compaction empties the log, a new segment is started if the current one is larger than the segment
@@ -133,7 +135,12 @@ pub struct SegmentLog {
     segments: VecDeque<Segment>,
     hard_state: HardState,
     membership: Membership,
+    /// The entry before the first readable one.
     truncated: Position,
+    /// What frames record as the start of the log, and so where recovery begins.
+    compacted: Position,
+    /// See [`RaftLog::keep_after`].
+    kept_after: u64,
     generation: u32,
     /// The locations of the entries after `truncated`.
     locations: VecDeque<EntryLocation>,
@@ -262,6 +269,8 @@ impl SegmentLog {
             hard_state: HardState::default(),
             membership: Membership::default(),
             truncated: Position::default(),
+            compacted: Position::default(),
+            kept_after: u64::MAX,
             generation: 1,
             locations: VecDeque::new(),
             recent: EntryCache::default(),
@@ -325,6 +334,7 @@ impl SegmentLog {
         self.membership = membership;
         self.hard_state = state.hard_state();
         self.truncated = state.truncated;
+        self.compacted = state.truncated;
         self.generation = state.generation;
 
         // Follow the links back to the segment with the first retained entry.
@@ -543,7 +553,7 @@ impl SegmentLog {
     }
 
     fn state(&self) -> LogState {
-        LogState::new(&self.hard_state, &self.membership, self.truncated, self.generation)
+        LogState::new(&self.hard_state, &self.membership, self.compacted, self.generation)
     }
 
     /// Starts a new segment if `entries` do not fit in the current one. Call this before changing any state:
@@ -658,6 +668,25 @@ impl SegmentLog {
         self.disk.sync()
     }
 
+    /// Forgets the entries that are compacted and not kept.
+    fn discard_entries(&mut self) {
+        let index = self.compacted.index.min(self.kept_after);
+        if let Some(location) = self.location(index) {
+            let truncated = Position { index, term: location.term };
+            self.locations.drain(..(index - self.truncated.index) as usize);
+            self.truncated = truncated;
+            if self.locations.len() < self.locations.capacity() / 4 {
+                self.locations.shrink_to(2 * self.locations.len());
+            }
+        }
+        self.release_segments();
+    }
+
+    fn segment(&self, number: u32) -> Option<&Segment> {
+        let position = self.segments.binary_search_by_key(&number, |segment| segment.number).ok()?;
+        self.segments.get(position)
+    }
+
     /// Closes the segments that hold no retained entries. Value-log GC deletes the files.
     fn release_segments(&mut self) {
         let needed = self.first_segment();
@@ -669,7 +698,7 @@ impl SegmentLog {
     /// Rejects non-contiguous or oversized entries before anything is written.
     fn validate(&self, entries: &[Entry]) -> Result<()> {
         let Some(first) = entries.first() else { return Ok(()) };
-        let begin = self.truncated.index + 1;
+        let begin = self.compacted.index + 1;
         let last = self.last_index();
         let is_contiguous = (begin..=last + 1).contains(&first.index)
             && entries.iter().zip(first.index..).all(|(entry, index)| entry.index == index);
@@ -747,7 +776,7 @@ impl SegmentLog {
         let mut entries = Vec::new();
         for part in self.plan_read(low, high, max_bytes) {
             let mut found = None;
-            if let Some(segment) = self.segments.iter().find(|segment| segment.number == part.segment) {
+            if let Some(segment) = self.segment(part.segment) {
                 found = part.read(&*segment.file, self.secret).map_err(|cause| {
                     let path = self.disk.path(&segment_file_name(part.segment));
                     Error::new(ErrorCode::StorageFailure, format!("cannot read {}", path.display()))
@@ -769,6 +798,10 @@ impl SegmentLog {
 impl RaftLog for SegmentLog {
     fn truncated(&self) -> Position {
         self.truncated
+    }
+
+    fn compacted(&self) -> u64 {
+        self.compacted.index
     }
 
     fn last_index(&self) -> u64 {
@@ -860,20 +893,27 @@ impl RaftLog for SegmentLog {
         self.check_latch()?;
         let index = index.min(self.last_index());
         let Some(term) = self.term(index)? else { return Ok(()) };
-        if index <= self.truncated.index {
+        if index <= self.compacted.index {
             return Ok(());
         }
         self.rotate_if_full(&[])?;
-        self.locations.drain(..(index - self.truncated.index) as usize);
-        self.truncated = Position { index, term };
+        self.compacted = Position { index, term };
         self.append(&[])?;
 
         // Value-log GC cannot collect the segment that is being written, so an idle log must leave it.
-        if self.locations.is_empty() && self.last().end > self.segment_size / EARLY_ROTATION_DIVISOR {
+        if index == self.last_index() && self.last().end > self.segment_size / EARLY_ROTATION_DIVISOR {
             self.rotate()?;
         }
-        self.release_segments();
+        self.discard_entries();
         Ok(())
+    }
+
+    fn keep_after(&mut self, index: u64) {
+        self.kept_after = index;
+        // After a failure, the disk may not say that the entries are compacted.
+        if self.failure.is_none() {
+            self.discard_entries();
+        }
     }
 
     fn reset(&mut self, snapshot: Position, membership: Membership, generation: u32) -> Result<()> {
@@ -882,6 +922,7 @@ impl RaftLog for SegmentLog {
         assert!(index >= self.hard_state.commit, "the snapshot at entry {index} lacks committed entries");
         self.generation = generation;
         self.truncated = snapshot;
+        self.compacted = snapshot;
         self.hard_state.commit = self.hard_state.commit.max(index);
         self.membership = membership;
         self.locations.clear();
@@ -910,6 +951,12 @@ impl RaftLog for SegmentLog {
 
     fn size_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| u64::from(segment.end)).sum()
+    }
+
+    fn bytes_after(&self, index: u64) -> u64 {
+        let start = self.data_after(index);
+        let later = self.segments.iter().rev().take_while(|segment| segment.number >= start.file);
+        later.map(|segment| u64::from(segment.end)).sum::<u64>() - u64::from(start.offset)
     }
 
     fn save_commit_if_idle(&mut self) -> Result<()> {

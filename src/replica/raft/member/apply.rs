@@ -234,7 +234,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.state = self.config.with_memtable(replaced, self.core.log(), at.index);
                 self.core.applied(now, at);
                 // A new generation is durable when it goes live, so the log can be truncated immediately.
-                self.replicated = entry.index.min(self.core.lowest_needed(now).saturating_sub(1));
+                self.honor_claims(now);
+                self.replicated = entry.index;
                 let archived = self.history.expired_for_archiver(self.core.log(), self.machine.archived());
                 self.core.truncate_log(self.replicated.min(archived))?;
                 self.unflushed = 0;

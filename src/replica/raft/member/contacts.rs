@@ -20,6 +20,7 @@ use super::{Member, MemberHost};
 use crate::cluster::membership::{CurrentMembership, MembershipChange};
 use crate::error::{Error, ErrorCode};
 use crate::replica::machine::StateMachine;
+use crate::replica::raft::claims::Claim;
 use crate::replica::raft::core::{ACTIVE_MS, TICK_MS};
 use crate::replica::raft::envelope::{Header, Run, Watermark};
 use crate::replica::raft::history::TimedIndex;
@@ -35,6 +36,8 @@ const GREETING_INTERVAL_MS: u64 = 4 * TICK_MS;
 const PATIENCE_MS: u64 = 8000;
 /// A member keeps up if it has applied what its leader had applied this long ago.
 const MAX_LAG_MS: u64 = 5000;
+/// The [`Claim`] of a member counts as that of an absent one after a silence of this length, which a restart does not take.
+const PRESENCE_MS: u64 = 10 * ACTIVE_MS;
 
 /// The other members, by Raft id.
 #[derive(Debug, Default)]
@@ -57,6 +60,8 @@ struct Contact {
     header: Header,
     heard_at: u64,
     watermark: Watermark,
+    /// The highest [`Header::needs_after`]. Envelopes can overtake each other.
+    needs_after: u64,
     /// An index that the other member has yet to apply, and when this one had applied it.
     target: TimedIndex,
     /// The time of the last target that the other member has reached.
@@ -175,6 +180,26 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         members
     }
 
+    /// Returns what the other members need of the log. One that has not been heard may need all that it had at startup.
+    pub(super) fn claims(&self, now: u64) -> Vec<Claim> {
+        let mut claims = Vec::new();
+        for id in self.others().into_iter().filter(|id| !self.is_removed(*id)) {
+            claims.push(match self.contacts.heard.get(&id) {
+                Some(contact) => Claim {
+                    after: contact.needs_after,
+                    is_present: now.saturating_sub(contact.heard_at) < PRESENCE_MS,
+                },
+                None => Claim { after: self.truncated_at_start, is_present: false },
+            });
+        }
+        claims
+    }
+
+    /// Returns the commit index that member `id` has last reported, or 0.
+    pub(super) fn commit_of(&self, id: u64) -> u64 {
+        self.contacts.heard.get(&id).map_or(0, |contact| contact.header.commit.index)
+    }
+
     fn session(&self) -> u64 {
         self.config.seed.max(1)
     }
@@ -200,6 +225,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             header: *header,
             heard_at: now,
             watermark: header.watermark,
+            needs_after: header.needs_after,
             target,
             caught_up_at: None,
         };
@@ -207,6 +233,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         contact.header = *header;
         contact.heard_at = now;
         contact.watermark = contact.watermark.max(header.watermark);
+        contact.needs_after = contact.needs_after.max(header.needs_after);
+        if let Some(id) = header.fetching {
+            self.offers.is_being_fetched(id, from, now);
+        }
 
         // Under constant writes a follower is never level with its leader, so it is measured against an earlier index.
         if header.applied >= target.index {
@@ -338,7 +368,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if !std::mem::take(&mut self.contacts.is_greeting_due) {
             return;
         }
-        for to in self.others() {
+        let mut recipients = self.others();
+        // A member that is fetching a snapshot may know nothing of the others yet, but all of them must learn its claim.
+        if self.incoming.is_some() {
+            recipients.extend(self.in_contact(now));
+        }
+        for to in recipients {
             // A member that starts listens only briefly.
             let is_silent = self
                 .contacts
@@ -361,12 +396,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Returns the header that answers `theirs`.
     fn header(&self, now: u64, to: u64, theirs: Option<&Header>) -> Header {
         let commit = self.core.commit();
+        let fetching = self.incoming.as_ref().map(|incoming| incoming.name);
         Header {
             session: self.session(),
             watermark: self.watermark(),
             last: self.core.last(),
             commit: Position { index: commit, term: self.term_at(commit).unwrap_or_default() },
             applied: self.machine.position().index,
+            needs_after: commit.min(self.core.synced_index()).max(fetching.map_or(0, |name| name.index)),
+            fetching: fetching.map(|name| name.id),
             leads_quorum: self.core.leads_quorum(now),
             holds_lease: self.core.status().lease > now,
             is_replicated: self.is_replicated(),

@@ -1,8 +1,9 @@
-//! Reads applied entries back from the log, and releases them when their retention expires.
+//! Reads applied entries back from the log, and releases them when their retention expires and no member claims them.
 
 use super::{Member, Part};
 use crate::error::Result;
 use crate::replica::machine::StateMachine;
+use crate::replica::raft::claims::{Claim, Room};
 use crate::store::log::{LogRead, RaftLog};
 use crate::store::state::Generations;
 use raft::eraftpb::Entry;
@@ -62,7 +63,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         end
     }
 
-    /// Whether the log has entries that are retained only as history.
+    /// Whether the log has entries that are retained only as history, or for a claim.
     pub(in crate::replica) fn holds_history(&self) -> bool {
         self.replicated > self.core.log().truncated().index
     }
@@ -75,7 +76,23 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.holds_history() || self.flushed == 0 && has_readers && has_applied_entries
     }
 
-    /// Marks the entries up to `index` as no longer needed for recovery or replication. They are discarded as
+    /// Keeps the log that other members claim, as far as there is room for it, and discards what they no longer claim.
+    pub(super) fn honor_claims(&mut self, now: u64) {
+        let mut claims = self.claims(now);
+        // The member that was offered a snapshot has yet to say that it fetches that one.
+        claims.extend(self.core.pending_snapshots().map(|after| Claim { after, is_present: true }));
+        let room = Room {
+            limits: self.config.claims,
+            spare_bytes: self.space.spare_bytes(),
+            guaranteed_bytes: self.config.retained_log_bytes,
+            data_bytes: self.machine.size_of_state(),
+            pinned_after: self.offers.oldest_index(),
+        };
+        let index = room.kept_after(self.core.log(), &claims);
+        self.core.log_mut().keep_after(index);
+    }
+
+    /// Marks the entries up to `index` as no longer needed for recovery. They are discarded as
     /// soon as their retention period has expired.
     pub(super) fn release_log(&mut self, index: u64) -> Result<()> {
         self.replicated = index;
@@ -91,7 +108,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         let log = self.core.log();
         let index = self.replicated.min(self.history.expired(log, self.machine.archived()));
-        let frees_segment = log.data_pointer(index + 1).is_some_and(|next| next.file > log.first_segment());
+        let first_segment = log.data_after(log.compacted()).file;
+        let frees_segment = log.data_pointer(index + 1).is_some_and(|next| next.file > first_segment);
         if frees_segment || index == self.replicated { self.core.truncate_log(index) } else { Ok(()) }
     }
 }

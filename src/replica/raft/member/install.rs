@@ -1,59 +1,139 @@
 //! Offers Raft snapshots to other members, and installs those that this member has received.
 
-use super::{IncomingSnapshot, Lineage, Member, Progress};
+use super::{Lineage, Member, Progress};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::StateMachine;
-use crate::replica::raft::snapshot::{Fetch, Offer, SnapshotName};
+use crate::replica::raft::snapshot::{Fetch, Offer, PEER_IDLE_MS, SnapshotName};
 use crate::store::log::{Membership, Position, RaftLog};
 use crate::store::state::{GenerationBuilder, Generations};
 use raft::eraftpb::{Message, Snapshot};
 
+/// A refusal is reported for this long. The leader repeats its offer several times meanwhile, if the member still needs it.
+const REFUSAL_MS: u64 = 4 * PEER_IDLE_MS;
+
+/// A Raft snapshot that is being transferred to this member.
+pub(super) struct IncomingSnapshot<B> {
+    pub(super) name: SnapshotName,
+    message: Message,
+    pub(super) built: Option<B>,
+}
+
+/// What a member knows about the disk space that a snapshot takes.
+#[derive(Debug, Default)]
+pub(super) struct SnapshotSpace {
+    /// How much of a snapshot had arrived when the disk was nearly exhausted, and the leader's estimate for all of it.
+    received_bytes: u64,
+    estimated_bytes: u64,
+    /// When a snapshot was last refused, and how many bytes were missing.
+    refusal: Option<(u64, u64)>,
+}
+
+impl SnapshotSpace {
+    /// Returns how many bytes the snapshot `name` takes at least.
+    fn needed_for(&self, name: SnapshotName, has_old_state: bool) -> u64 {
+        let shrunk = self.estimated_bytes.saturating_sub(name.bytes);
+        let measured = (self.received_bytes + self.received_bytes / 8).saturating_sub(shrunk);
+        // The estimate may be too high. An empty member has nothing that it could give up, so it tries once in any case.
+        if has_old_state { measured.max(name.bytes) } else { measured }
+    }
+}
+
 impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
+    /// Records that the Raft snapshot or the backup `id` is still being read.
+    pub fn snapshot_used(&mut self, now: u64, id: u64) {
+        self.offers.used(id, now);
+    }
+
+    /// Releases all Raft snapshots and backups. Their readers have to start again.
+    pub fn release_offers(&mut self) {
+        self.core.node.mut_store().offered = None;
+        self.outputs.released.extend(self.offers.release_all());
+    }
+
+    /// Completes a [`Fetch`] with the finished generation, or with `None` if it failed.
+    pub fn fetched(&mut self, id: u64, built: Option<G::Builder>) {
+        // After a failure, the leader times out and offers another snapshot.
+        if let (Some(incoming), Some(built)) =
+            (self.incoming.take_if(|incoming| incoming.name.id == id), built)
+        {
+            self.incoming = Some(IncomingSnapshot { built: Some(built), ..incoming });
+        }
+    }
+
+    /// Records that the disk is nearly exhausted after `received_bytes` of the snapshot in progress. Should the transfer fail,
+    /// the next one waits for more space.
+    pub fn snapshot_fills_disk(&mut self, received_bytes: u64) {
+        if let Some(incoming) = &self.incoming {
+            self.snapshot_space =
+                SnapshotSpace { received_bytes, estimated_bytes: incoming.name.bytes, refusal: None };
+        }
+    }
+
+    /// Returns how many bytes of free space are missing, if this member needs a snapshot and has no room for it.
+    pub fn snapshot_shortage(&self, now: u64) -> Option<u64> {
+        let (at, missing_bytes) = self.snapshot_space.refusal?;
+        (now < at + REFUSAL_MS).then_some(missing_bytes)
+    }
+
     /// Expires unused offers, and takes a view of the applied state if Raft has requested a snapshot.
     pub(super) fn offer_if_requested(&mut self, now: u64) -> Result<()> {
-        let is_leader = self.core.status().leader == self.core.id();
-        let expired = if is_leader { self.offers.expire_held(now) } else { self.offers.clear() };
+        // An offer has only committed entries, so it outlasts the leadership.
+        let expired = self.offers.expire_held(now);
         if !expired.is_empty() {
             self.core.node.mut_store().offered = None;
             self.outputs.released.extend(expired);
         }
+        let is_leader = self.core.status().leader == self.core.id();
         if self.applying.is_some() || !self.core.node.store().requested.take() || !is_leader {
             return Ok(());
         }
         let at = self.machine.position();
         self.last_offer =
             self.last_offer.wrapping_mul(0x5851_F42D_4C95_7F2D).wrapping_add(0x1405_7B7E_F767_814F);
-        let name = SnapshotName { id: self.last_offer, index: at.index, term: at.term };
+        let bytes = self.machine.size_of_snapshot();
+        let name = SnapshotName { id: self.last_offer, index: at.index, term: at.term, bytes };
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = at.index;
         meta.term = at.term;
         *meta.mut_conf_state() = self.core.membership().clone();
         snapshot.data = name.encode().into();
-        self.offers.hold(name.id, now);
+        self.offers.hold(name, now);
         self.core.node.mut_store().offered = Some(snapshot);
         let view = self.state.view()?;
         let state = self.state.clone();
-        let bytes = self.machine.size_of_state();
-        self.outputs.offers.push(Offer { name, view, state, bytes, published: None });
+        self.outputs.offers.push(Offer { name, view, state, published: None });
         Ok(())
     }
 
-    /// Stores a snapshot message and asks the host to fetch its rows, unless that transfer is already in
-    /// progress.
+    /// Stores a snapshot message and asks the host to fetch its rows, unless a transfer is in progress or the disk has no
+    /// room for them.
     pub(super) fn begin_fetch(&mut self, now: u64, message: Message) {
         let status = self.core.status();
         let Some(name) = SnapshotName::of(&message) else { return };
         if status.leader != message.from || status.term != message.term {
             return;
         }
-        if let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.name == name) {
-            incoming.message = message;
+        // The snapshot of an earlier leader is as good as this one. Its transfer fails if it makes no progress.
+        if self.incoming.is_some() {
             return;
         }
         if name.index <= self.machine.position().index {
             // The snapshot is obsolete, which Raft reports to the leader.
             self.core.step(now, message);
+            return;
+        }
+        // The old state is never dropped to make room, because it may be all that a promotion has.
+        let needed = self.snapshot_space.needed_for(name, self.machine.position().index > 0);
+        let missing_bytes = needed.saturating_sub(self.space.room_for_snapshot());
+        if missing_bytes > 0 && self.snapshot_shortage(now).is_none() {
+            log::error!(
+                "this replica needs a new copy of its group's data, and {} MiB more disk space for it; see `catstore status`",
+                missing_bytes.div_ceil(1 << 20)
+            );
+        }
+        self.snapshot_space.refusal = (missing_bytes > 0).then_some((now, missing_bytes));
+        if missing_bytes > 0 {
             return;
         }
         match self.generations.begin() {
@@ -109,6 +189,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.core.installed(at);
         self.progress = Progress::at(at.index);
         self.unflushed = 0;
+        self.snapshot_space = SnapshotSpace::default();
         self.outputs.installed = true;
         self.resolve_after_install(now, at);
         Ok(at)

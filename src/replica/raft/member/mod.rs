@@ -24,7 +24,7 @@ pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Output
 use super::queue::FairQueue;
 pub use super::queue::QueueLimits;
 use super::read_index::PendingReads;
-use super::snapshot::{Offers, SnapshotName};
+use super::snapshot::Offers;
 use super::space::{DiskAdmission, Space, retained_log_bytes, should_truncate_for_space};
 use super::task::Pending;
 pub use super::task::Task;
@@ -40,16 +40,13 @@ use apply::{Applying, Progress};
 use contacts::Contacts;
 use evaluation::InFlight;
 pub use history::MIN_FREE_TO_TRUNCATE;
+use install::{IncomingSnapshot, SnapshotSpace};
 pub use long::BUSY_GRACE_MS;
 use long::Long;
-use raft::SnapshotStatus;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
-/// The maximum number of log entries retained for other members. There is a limit because each entry takes some
-/// memory.
-const MAX_RETAINED_ENTRIES: u64 = 2 << 20;
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
 /// A leader stops evaluating requests when the [write backlog](State::write_backlog) reaches this limit. Otherwise,
@@ -63,13 +60,6 @@ const MAX_FOLLOWER_BACKLOG: usize = MAX_WRITE_BACKLOG / 2;
 const MAX_THROTTLED_TICKS: u32 = 30;
 /// Set in the trailer of a response to a heartbeat if the sender [is throttled](Member::is_throttled).
 const THROTTLED_FLAG: u64 = 1 << 63;
-
-/// A Raft snapshot that is being transferred to this member.
-struct IncomingSnapshot<B> {
-    name: SnapshotName,
-    message: Message,
-    built: Option<B>,
-}
 
 /// One member of one Raft group.
 pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
@@ -112,6 +102,7 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     offers: Offers,
     last_offer: u64,
     incoming: Option<IncomingSnapshot<G::Builder>>,
+    snapshot_space: SnapshotSpace,
     /// The outputs of the current round.
     outputs: Outputs<M::Response, G::Builder>,
     published: Status,
@@ -123,8 +114,10 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     deferred_flush: Option<u64>,
     /// The log may be truncated up to this index after the next flush. See [`Member::trim_log`].
     trim_index: u64,
-    /// The entries up to this index are needed only as history.
+    /// The entries up to this index are needed only as history, or for claims.
     replicated: u64,
+    /// The entry before the first one that the log had when the member was opened.
+    truncated_at_start: u64,
     history: History,
     churn: Churn,
     clock: GroupClock,
@@ -161,6 +154,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         validate_log(&log, machine.position())?;
         let applied = machine.position().index;
         let state = config.with_memtable(stored, &log, applied);
+        let truncated_at_start = log.truncated().index;
         let core = Core::new(config.id, config.incarnation, applied, config.seed, config.now, log)?;
         let mut member = Member {
             lineage: Lineage::load(&*state)?,
@@ -195,6 +189,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             offers: Offers::default(),
             last_offer: config.seed,
             incoming: None,
+            snapshot_space: SnapshotSpace::default(),
             outputs: Outputs::default(),
             published: Status::default(),
             fresh: Freshness::default(),
@@ -204,6 +199,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             deferred_flush: None,
             trim_index: 0,
             replicated: 0,
+            truncated_at_start,
             history: History::new(config.history),
             churn: Churn::default(),
             clock: GroupClock::new(config.now, config.wall_clock),
@@ -220,6 +216,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.core.log_mut().record_end();
         self.handover.tick(now);
         self.history.tick(now, self.machine.position().index);
+        self.honor_claims(now);
         // An old view would keep value-log GC from deleting files.
         if self.applying.is_none() {
             self.snapshot = None;
@@ -331,21 +328,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.core.excuse_silence(peer, 0);
     }
 
-    /// Records that `peer` is still reading the Raft snapshot `id`.
-    pub fn snapshot_used(&mut self, now: u64, id: u64, peer: u64) {
-        self.offers.used(id, peer, now);
-    }
-
-    /// Completes a [`super::snapshot::Fetch`] with the finished generation, or with `None` if it failed.
-    pub fn fetched(&mut self, id: u64, built: Option<G::Builder>) {
-        // After a failure, the leader times out and offers another snapshot.
-        if let (Some(incoming), Some(built)) =
-            (self.incoming.take_if(|incoming| incoming.name.id == id), built)
-        {
-            self.incoming = Some(IncomingSnapshot { built: Some(built), ..incoming });
-        }
-    }
-
     /// Performs all work that Raft has ready, and returns the results of the round.
     ///
     /// # Errors
@@ -433,16 +415,15 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return Ok(());
         }
         self.flushing = false;
-        // Retain one flush interval, and whatever active peers need.
-        let alone = self.core.is_only_member();
+        // Claims end with a restart, so one flush interval stays for the members that lag a little then.
         let log = self.core.log();
-        let is_long = log.size_bytes() > self.config.retained_log_bytes
-            || index.saturating_sub(log.truncated().index) > MAX_RETAINED_ENTRIES;
-        let kept = if alone || is_long {
+        let is_long = log.bytes_after(log.compacted()) > self.config.retained_log_bytes;
+        let kept = if self.core.is_only_member() || is_long {
             index
         } else {
-            index.min(self.flushed.max(self.trim_index)).min(self.core.lowest_needed(now).saturating_sub(1))
+            index.min(self.flushed.max(self.trim_index))
         };
+        self.honor_claims(now);
         self.flushed = index;
         self.release_log(kept)
     }
@@ -465,7 +446,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Schedules a flush, after which the log is truncated up to the last applied entry, except for entries that
-    /// an active follower still needs. Values can be garbage-collected only after the log has released their
+    /// another member claims. Values can be garbage-collected only after the log has released their
     /// segments.
     pub fn trim_log(&mut self) {
         self.trim_index = self.machine.position().index;
@@ -695,7 +676,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Takes one step toward the desired membership.
     fn reconcile_membership(&mut self, now: u64) {
         for peer in self.offers.expire_sent(now) {
-            self.core.node.report_snapshot(peer, SnapshotStatus::Failure);
+            self.core.end_snapshot(peer, self.commit_of(peer));
         }
         if !self.core.may_change() || self.is_between_parts() {
             return;

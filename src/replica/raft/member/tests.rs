@@ -2,12 +2,14 @@
 
 use super::*;
 use crate::api::RaftRole;
+use crate::cluster::membership::MembershipChange;
 use crate::replica::raft::core::{LEASE_MS, PROMISE_MS, TICK_MS, term_number};
 use crate::replica::raft::envelope::Header;
 use crate::replica::raft::outputs::Probation;
-use crate::replica::raft::snapshot::{self, Offer};
+use crate::replica::raft::snapshot::{self, Fetch, Offer};
 use crate::replica::test_machine::{Reply, Request, TestMachine, copy_payload, initial_rows, put};
-use crate::store::doubles::{MemoryGenerations, SimDisk};
+use crate::store::data_dir::FreeSpace;
+use crate::store::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
 use crate::store::gc::{self, GcOptions};
 use crate::store::log::SegmentLog;
 use crate::store::memtable::RunLimits;
@@ -51,6 +53,10 @@ struct Group {
     /// The delivered messages, except heartbeats.
     script: Vec<String>,
     offers: BTreeMap<u64, Offer>,
+    /// The unfinished transfer of each member, whether transfers are held up, and how many have begun.
+    fetches: BTreeMap<u64, Fetch<MemoryBuilder>>,
+    holds_fetches: bool,
+    fetch_count: usize,
     replies: Vec<(Ticket, Result<Reply>)>,
     reads: Vec<(Ticket, Result<()>)>,
 }
@@ -69,6 +75,9 @@ impl Group {
             delayed: Vec::new(),
             script: Vec::new(),
             offers: BTreeMap::new(),
+            fetches: BTreeMap::new(),
+            holds_fetches: false,
+            fetch_count: 0,
             replies: Vec::new(),
             reads: Vec::new(),
         };
@@ -126,9 +135,20 @@ impl Group {
                 self.replies.extend(outputs.responses);
                 self.reads.extend(outputs.reads);
                 self.offers.extend(outputs.offers.into_iter().map(|offer| (offer.name.id, offer)));
-                if let Some(mut fetch) = outputs.fetch {
+                outputs.released.iter().for_each(|id| drop(self.offers.remove(id)));
+                if let Some(flush) = outputs.flush {
+                    flush.state.flush().unwrap();
+                    member.flushed(self.now, flush.index).unwrap();
+                }
+                if let Some(fetch) = outputs.fetch {
+                    self.fetch_count += 1;
+                    self.fetches.insert(*id, fetch);
+                }
+                if !self.holds_fetches
+                    && let Some(mut fetch) = self.fetches.remove(id)
+                {
                     let offer = &self.offers[&fetch.name.id];
-                    let chunk = snapshot::encode(offer, &[], snapshot::CHUNK_BYTES).unwrap();
+                    let chunk = snapshot::encode(offer, &[], snapshot::CHUNK_BYTES, &|| false).unwrap();
                     let chunk = snapshot::decode(&chunk).unwrap();
                     fetch.builder.write(&chunk.rows).unwrap();
                     fetch.builder.finish().unwrap();
@@ -169,6 +189,21 @@ impl Group {
         self.ticks_until(|group| leader(group).is_some());
         (0..count).for_each(|ticket| self.put(leader(self).unwrap(), ticket));
         (0..30).for_each(|_| self.tick());
+    }
+
+    /// Commits writes for `seconds`, while the leadership moves between members 1 and 2 every ten seconds.
+    fn write_through_elections(&mut self, seconds: u64) {
+        for step in 0..seconds / 10 {
+            (0..3).for_each(|_| self.commit(3));
+            let successor = 2 - step % 2;
+            let leader = self.members.get_mut(&(3 - successor)).unwrap();
+            leader.core.change(&MembershipChange::TransferLeader(successor));
+            self.ticks_until(|group| group.lease(successor) > group.now);
+        }
+    }
+
+    fn has_caught_up(&self, id: u64) -> bool {
+        self.members[&id].machine().position() == self.members[&1].machine().position()
     }
 
     fn tick(&mut self) {
@@ -322,6 +357,74 @@ fn old_copy_does_not_lead_after_a_long_replay() {
     group.tick();
     assert!(group.members[&1].is_on_probation() && !group.is_leader(1));
     group.ticks_until(|group| group.is_leader(1));
+}
+
+/// Returns the settings of a member that compacts its log after every entry.
+fn compacting(config: MemberConfig) -> MemberConfig {
+    MemberConfig { flush_bytes: 1, ..config }
+}
+
+fn disk_with(free_bytes: u64) -> DiskAdmission {
+    DiskAdmission::new(Some(FreeSpace { bytes: free_bytes, inodes: 1000 }), 1 << 20)
+}
+
+#[test]
+fn absent_member_returns_without_a_copy_after_elections() {
+    let mut group = Group::converged_with(3, compacting);
+    group.commit(1);
+    let copies = group.fetch_count;
+    group.members.remove(&3);
+    group.write_through_elections(30);
+    let log = group.members[&1].core().log();
+    assert!(log.compacted() > log.truncated().index + 20, "a restart would read the whole log");
+
+    group.restart(3, group.disks[&3].clone());
+    group.ticks_until(|group| group.has_caught_up(3));
+    assert_eq!(group.fetch_count, copies);
+    group.commit(0);
+    for member in group.members.values() {
+        assert_eq!(member.core().log().truncated().index, member.core().log().compacted());
+    }
+}
+
+#[test]
+fn slow_copy_outlasts_elections_and_compactions() {
+    let mut group = Group::converged_with(3, compacting);
+    let copies = group.fetch_count;
+    group.holds_fetches = true;
+    group.restart(4, SimDisk::new(4, ConfState::default(), &initial_rows()));
+    for member in group.members.values_mut() {
+        member.set_desired_membership(DesiredMembership { members: (1..=4).collect(), ..Default::default() });
+    }
+    group.ticks_until(|group| group.fetch_count > copies);
+    group.write_through_elections(90);
+
+    // The new leader does not even hear that the copy has been installed.
+    group.holds_fetches = false;
+    group.lose = |_, message| message.from == 4 && message.get_msg_type() == MessageType::MsgAppendResponse;
+    group.tick();
+    group.lose = |_, _| false;
+    group.ticks_until(|group| group.has_caught_up(4));
+    assert_eq!(group.fetch_count, copies + 1);
+}
+
+#[test]
+fn copy_waits_until_it_fits_beside_the_old_one() {
+    let mut group = Group::converged_with(3, compacting);
+    let copies = group.fetch_count;
+    // Low space ends the claim of an absent member.
+    group.isolated.insert(3);
+    group.members.values_mut().for_each(|member| member.set_disk_admission(disk_with(2 << 20)));
+    group.write_through_elections(30);
+    group.members.values_mut().for_each(|member| member.machine.size = 3 << 20);
+
+    group.isolated.clear();
+    (0..10).for_each(|_| group.commit(0));
+    assert_eq!(group.fetch_count, copies);
+    assert_eq!(group.members[&3].snapshot_shortage(group.now), Some(5 << 18));
+    group.members.get_mut(&3).unwrap().set_disk_admission(disk_with(4 << 20));
+    group.ticks_until(|group| group.has_caught_up(3));
+    assert_eq!(group.members[&3].snapshot_shortage(group.now), None);
 }
 
 #[test]

@@ -189,12 +189,12 @@ where
         self.reclaimer.monitor.note_mass_deletion();
     }
 
-    /// Fetches a Raft snapshot in the background, and cancels any previous transfer.
+    /// Fetches a Raft snapshot in the background.
     pub(super) fn start_transfer(&mut self, fetch: Fetch<G::Builder>) {
         let inbox = self.inbox.clone();
         let transport = self.environment.transport.clone();
         let cancelled = Arc::new(AtomicBool::new(false));
-        std::mem::replace(&mut self.cancel_transfer, cancelled.clone()).store(true, Ordering::Relaxed);
+        self.cancel_transfer = cancelled.clone();
         spawn("pull", move || {
             lower_thread_priority();
             let from = index_of(fetch.from).unwrap_or_default();
@@ -207,6 +207,9 @@ where
             let mut built = built.ok();
             if cancelled.load(Ordering::Relaxed) {
                 built = None;
+            }
+            if built.is_none() {
+                *inbox.shared.transfer.lock() = None;
             }
             let _ = inbox.jobs.send(Job::Fetched(id, built));
         });

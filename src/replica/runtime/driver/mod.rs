@@ -382,7 +382,7 @@ where
                 member.receive(now_ms(), from, &header, messages);
             }
             Job::Unreachable(peer) => member.peer_unreachable(peer),
-            Job::SnapshotUsed { id, peer } => member.snapshot_used(now_ms(), id, peer),
+            Job::SnapshotUsed(id) => member.snapshot_used(now_ms(), id),
             Job::Fetched(id, built) => member.fetched(id, built),
             Job::Flushed(_, Ok(index)) => member.flushed(now_ms(), index)?,
             Job::Flushed(state, Err(error)) => member.flush_failed(&state, error)?,
@@ -534,6 +534,11 @@ where
         self.release_snapshots(free, space.is_short(true), is_deleting);
         let awaits_history =
             self.release_history(free, space.is_short(true), is_disk_exhausted, is_deleting)?;
+        if space.is_short(false)
+            && let Some(progress) = *self.inbox.shared.transfer.lock()
+        {
+            self.member.snapshot_fills_disk(progress.bytes);
+        }
         if is_disk_exhausted {
             // The remaining space is reserved for the log.
             self.cancel_transfer.store(true, Ordering::Relaxed);
@@ -613,6 +618,7 @@ where
         stats.keeping_up = indices(&self.member.keeping_up(now));
         stats.is_disk_full = self.member.is_disk_full();
         stats.free_bytes = free_bytes;
+        stats.snapshot_shortage = self.member.snapshot_shortage(now);
         stats.health = self.member.health();
     }
 

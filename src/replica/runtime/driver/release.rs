@@ -1,5 +1,6 @@
-//! Frees the disk space that watchers, slow readers and backups hold when writes need that space.
+//! Frees the disk space that watchers, absent members, slow readers, backups and Raft snapshots hold when writes need that space.
 //!
+//! Here, *history* includes the entries that are kept for the [claims](crate::replica::raft::claims) of other members.
 //! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
 //! history is released immediately. Writes that do not fit wait for the release to finish instead of being
 //! rejected, once per shortage. This applies to both leaders and followers.
@@ -114,7 +115,7 @@ where
         Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
     }
 
-    /// Ends the backups and streamed replies that keep files from being deleted while space `is_short`. Those of clients
+    /// Ends the backups, Raft snapshots and streamed replies that keep files from being deleted while space `is_short`. Those of clients
     /// end sooner, once they may have cost half of the `free` space. Called once per tick.
     pub(super) fn release_snapshots(&mut self, free: Option<u64>, is_short: bool, is_deleting: bool) {
         let is_pinned = is_short && !is_deleting && self.member.state().value_log().has_retired_files();
@@ -125,15 +126,11 @@ where
         if released > 0 {
             log::warn!("ending {released} slow replies, because writes need the disk space that they hold");
         }
-        if !is_urgent {
-            return;
-        }
-        let mut offers = self.inbox.shared.offers.lock();
-        let backups: Vec<_> = offers.extract_if(|_, offer| offer.published.is_some()).collect();
-        // The backups are dropped outside of the lock, because that may close a generation.
-        drop(offers);
-        for (id, _) in backups {
-            log::warn!("ending backup {id:016x}, because writes need the disk space that it holds");
+        if is_urgent {
+            for id in self.inbox.shared.offers.lock().keys() {
+                log::warn!("ending snapshot {id:016x}, because writes need the disk space that it holds");
+            }
+            self.member.release_offers();
         }
     }
 }

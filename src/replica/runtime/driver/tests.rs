@@ -67,7 +67,7 @@ struct Disconnected(AtomicU64);
 impl PeerTransport for Disconnected {
     fn send(&self, _to: u64, _is_append: bool, _envelope: Bytes) {}
 
-    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: Option<&[u8]>) -> Result<Bytes> {
+    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: &[u8]) -> Result<Bytes> {
         std::thread::sleep(Duration::from_millis(1));
         let row = self.0.fetch_add(1, Ordering::Relaxed).to_be_bytes().to_vec();
         let chunk = (false, 0u64, vec![([&[4][..], &row].concat(), Vec::<u8>::new())]);
@@ -249,7 +249,7 @@ fn full_disk_cancels_a_snapshot_transfer() {
     let inbox = start(member, environment(transport.clone(), free.clone())).unwrap();
     let mut offer = Message { from: 2, to: 1, term: 5, ..Message::default() };
     offer.set_msg_type(MessageType::MsgSnapshot);
-    offer.mut_snapshot().data = SnapshotName { id: 1, index: 9, term: 5 }.encode().into();
+    offer.mut_snapshot().data = SnapshotName { id: 1, index: 9, term: 5, bytes: 0 }.encode().into();
     inbox.receive(2, header(), vec![offer], 1).unwrap();
     let requests = || transport.0.load(Ordering::Relaxed);
     let deadline = soon();
@@ -303,7 +303,7 @@ impl PeerTransport for Voter {
         }
     }
 
-    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: Option<&[u8]>) -> Result<Bytes> {
+    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: &[u8]) -> Result<Bytes> {
         unreachable!("member 1 is the leader")
     }
 

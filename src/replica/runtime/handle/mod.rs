@@ -38,8 +38,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A backup is rejected while this many backups and Raft snapshots are held.
 const MAX_OFFERS: usize = 8;
-/// The peer id that backups use when reading chunks.
-const BACKUP_PEER: u64 = 0;
+/// A chunk of a snapshot ends after this time, however little the disk has delivered.
+const MAX_CHUNK_TIME: Duration = Duration::from_secs(1);
 
 /// The settings for opening a replica.
 #[derive(Clone)]
@@ -417,24 +417,25 @@ impl<M: StateMachine> Replica<M> {
         self.inbox.post(Job::Unreachable(member));
     }
 
-    /// Reads the chunk that follows row `after` in the Raft snapshot `id`. `peer` is the requesting member.
-    /// Without `after`, the call only keeps the snapshot alive. Blocks.
+    /// Reads the chunk that follows row `after` in the Raft snapshot or the backup `id`. Blocks.
     ///
     /// # Errors
     ///
     /// Returns `NotFound` if the snapshot is not held, and any error from reading it.
-    pub fn snapshot_chunk(&self, id: u64, peer: u64, after: Option<&[u8]>) -> Result<Vec<u8>> {
+    pub fn snapshot_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>> {
         self.shared.check_open()?;
-        self.inbox.post(Job::SnapshotUsed { id, peer });
-        let Some(after) = after else { return Ok(Vec::new()) };
+        self.inbox.post(Job::SnapshotUsed(id));
         let offer = self.shared.offers.lock().get(&id).cloned().ok_or_else(|| {
             Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"))
         })?;
-        snapshot::encode(&offer, after, snapshot::CHUNK_BYTES).inspect_err(|error| {
-            if is_fatal(error) {
-                self.shared.fail_if_live(&offer.state, error);
-            }
-        })
+        let deadline = Instant::now() + MAX_CHUNK_TIME;
+        snapshot::encode(&offer, after, snapshot::CHUNK_BYTES, &|| Instant::now() >= deadline).inspect_err(
+            |error| {
+                if is_fatal(error) {
+                    self.shared.fail_if_live(&offer.state, error);
+                }
+            },
+        )
     }
 
     /// Reads a row with its value for a member whose own copy is corrupt. Blocks.
@@ -453,7 +454,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Retains the rows of `snapshot` so that they can be read with [`Replica::backup_snapshot`]. `bytes` is their
-    /// approximate size. They are released after a minute without reads, or when this member is not the leader.
+    /// approximate size. They are released after a minute without reads.
     ///
     /// # Errors
     ///
@@ -470,18 +471,15 @@ impl<M: StateMachine> Replica<M> {
             return Err(overloaded("backups are in progress")
                 .hint("retry later; an abandoned backup expires after one minute"));
         }
-        let name = SnapshotName { id, index: 0, term: 0 };
+        let name = SnapshotName { id, index: 0, term: 0, bytes };
         let view = snapshot.view.clone();
         let state = snapshot.state.clone();
-        offers.insert(
-            id,
-            Offer { name, view, state, bytes, published: Some(Arc::new(snapshot.published.clone())) },
-        );
+        offers.insert(id, Offer { name, view, state, published: Some(Arc::new(snapshot.published.clone())) });
         drop(offers);
         if is_for_client {
             self.shared.hold_download(id);
         }
-        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        self.inbox.post(Job::SnapshotUsed(id));
         Ok(())
     }
 
@@ -495,7 +493,7 @@ impl<M: StateMachine> Replica<M> {
         M::Published: Clone,
     {
         self.shared.check_open()?;
-        self.inbox.post(Job::SnapshotUsed { id, peer: BACKUP_PEER });
+        self.inbox.post(Job::SnapshotUsed(id));
         let offer = self.shared.offers.lock().get(&id).cloned();
         let snapshot = offer.and_then(|Offer { view, state, published, .. }| {
             Some(Snapshot { view, state, published: published?.downcast_ref::<M::Published>()?.clone() })
@@ -504,11 +502,6 @@ impl<M: StateMachine> Replica<M> {
             Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired"))
                 .hint("a backup ends when it is idle for a minute, or when writes need its disk space")
         })
-    }
-
-    /// Like [`Replica::snapshot_chunk`], for a backup.
-    pub fn backup_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>> {
-        self.snapshot_chunk(id, BACKUP_PEER, Some(after))
     }
 
     /// Releases the rows of backup `id`. May block while files are deleted.

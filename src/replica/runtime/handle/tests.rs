@@ -15,7 +15,7 @@ struct RowSource(Mutex<Option<Vec<u8>>>);
 impl PeerTransport for RowSource {
     fn send(&self, _to: u64, _is_append: bool, _envelope: Bytes) {}
 
-    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: Option<&[u8]>) -> Result<Bytes> {
+    fn fetch_snapshot_chunk(&self, _from: u64, _id: u64, _after: &[u8]) -> Result<Bytes> {
         unreachable!("member 1 is the leader")
     }
 

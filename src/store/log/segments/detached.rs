@@ -11,8 +11,7 @@ impl SegmentLog {
             return LogRead::Ready(entries);
         }
         let mut parts = self.plan_read(low, high, max_bytes);
-        let first = parts.first().map(|part| part.segment);
-        let Some(segment) = self.segments.iter().find(|segment| Some(segment.number) == first) else {
+        let Some(segment) = parts.first().and_then(|part| self.segment(part.segment)) else {
             return LogRead::Ready(Vec::new());
         };
         parts.retain(|part| part.segment == segment.number);
