@@ -4,9 +4,9 @@ use super::reports::{confirmed_leader, latest_config_report, voters_lack_entries
 use super::topology::round_down_to_odd;
 use crate::api::{
     AbsenceState, FailingRequests, GroupState, GroupStatus, GroupView, Location, MasterStatus, NodeState,
-    Quarantine, SlotSet, WorkerReport, WorkerStatus,
+    Quarantine, SlotSet, SnapshotProgress, WorkerReport, WorkerStatus,
 };
-use crate::encoding::text::{format_seconds, format_time};
+use crate::encoding::text::{format_bytes, format_seconds, format_time};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Counts the groups that own slots by their state.
@@ -167,6 +167,14 @@ pub fn critical_domains(live: Vec<&Location>, voters: usize) -> Vec<String> {
     live.iter().filter_map(domain).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
+/// Describes the progress of a snapshot, such as `1.00 GiB of 4.00 GiB, at 50.00 MiB/s; about 61 seconds left`.
+pub fn describe_copy(copied: &SnapshotProgress) -> String {
+    let amount = format!("{} of {}", format_bytes(copied.bytes), format_bytes(copied.total_bytes));
+    let Some(seconds) = copied.remaining_seconds() else { return amount };
+    let rate = format_bytes(copied.bytes_per_second);
+    format!("{amount}, at {rate}/s; about {} left", format_seconds(seconds.max(1)))
+}
+
 /// Continues a statement about the failures that are tolerated.
 pub fn describe_critical_domains(domains: &[String]) -> String {
     if domains.is_empty() { String::new() } else { format!(", but not the loss of {}", domains.join(" or ")) }
@@ -227,6 +235,7 @@ impl Assessment<'_> {
             NodeState::Open if report.voters.is_empty() && self.leader.is_none() => {
                 AbsenceState::Waiting.describe()
             }
+            NodeState::Open if report.snapshot_shortage_bytes.is_some() => "has no room for a new copy",
             NodeState::Open if !report.has_replica() => "is receiving a snapshot",
             NodeState::Open if self.leader.is_some_and(lags) => "does not keep up with its leader",
             NodeState::Open => return None,

@@ -9,7 +9,7 @@ use crate::api::{
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::Instant;
-use crate::cluster::overview::describe_critical_domains;
+use crate::cluster::overview::{describe_copy, describe_critical_domains};
 use crate::cluster::topology::DEFAULT_GROUP;
 use crate::cmd::exit::is_unavailable;
 use crate::cmd::options::ClientArgs;
@@ -793,6 +793,27 @@ fn lag(status: &MasterStatus, report: &WorkerReport) -> Option<u64> {
     Some(leader.last_index.saturating_sub(report.applied))
 }
 
+/// Formats advice for a worker that needs a snapshot, and lacks `missing_bytes` of free space for it.
+fn shortage_note(worker: &WorkerStatus, report: &WorkerReport, data: &str, missing_bytes: u64) -> String {
+    let label = worker.label();
+    let missing = text::format_bytes(missing_bytes);
+    let mut note = format!(
+        "{label} needs a new copy of its group's data, and at least {missing} more disk space for it\n"
+    );
+    note += "  enlarge its disk, or free space on it; the copy then starts by itself\n";
+    if report.applied > 0 {
+        let start = match worker.entry.server {
+            true => "start it again".to_owned(),
+            false => format!("start it with --replace {}", worker.argument()),
+        };
+        let data = text::shell_quote(data);
+        note += &format!(
+            "  or give up its old copy: stop it, run `find {data} -mindepth 1 -delete` there, and {start}\n"
+        );
+    }
+    note
+}
+
 /// Formats advice for a worker that is down or has found corrupt values.
 fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
     let label = worker.label();
@@ -840,6 +861,10 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
                 "{label} keeps its previous data until its disk is full; unless writes are missing, delete it: {path}\n"
             );
         }
+        if let Some(copied) = report.snapshot.filter(|copied| !copied.done) {
+            text += &format!("{label} is copying its group's data: {}\n", describe_copy(&copied));
+        }
+        text.extend(report.snapshot_shortage_bytes.map(|bytes| shortage_note(worker, report, data, bytes)));
         text.extend(report.slowness().map(|slowness| format!("{label} {slowness}\n")));
         text.extend(report.locks.iter().map(|lock| format!("{lock}\n")));
         if report.repaired_values > 0 {

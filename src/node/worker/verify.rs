@@ -8,6 +8,7 @@ use super::Worker;
 use crate::api::{Comparison, Verification, VerificationState, VerificationStats};
 use crate::clock::Instant;
 use crate::cluster::membership::raft_id;
+use crate::cluster::overview::describe_copy;
 use crate::cluster::reports::outvoted_by;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, InternalCommand, Keyspace};
@@ -71,11 +72,7 @@ pub fn await_first_snapshot(worker: &Worker) -> Result<()> {
                      leader\n"
                 ),
                 Some(copied) if copied.done => format!("catching up with group {group}\n"),
-                Some(copied) => {
-                    let bytes = HumanBytes(copied.bytes);
-                    let total = HumanBytes(copied.total_bytes);
-                    format!("copying group {group}: {bytes} of {total}\n")
-                }
+                Some(copied) => format!("copying group {group}: {}\n", describe_copy(&copied)),
             });
         }
         std::thread::sleep(POLL_INTERVAL);

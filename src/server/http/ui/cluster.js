@@ -104,8 +104,10 @@ function workerRole({alive, report, absence}) {
   const {snapshot} = report;
   if (snapshot && !snapshot.done) {
     const total = Math.max(snapshot.total_bytes, snapshot.bytes, 1);
-    return `receiving snapshot, ${Math.floor(100 * snapshot.bytes / total)}%`;
+    const done = `copying, ${Math.floor(100 * snapshot.bytes / total)}%`, rate = snapshot.bytes_per_second;
+    return rate ? `${done} at ${formatSize(rate)}/s, ${formatSeconds(Math.ceil((total - snapshot.bytes) / rate))} left` : done;
   }
+  if (report.snapshot_shortage_bytes) return `needs ${formatSize(report.snapshot_shortage_bytes)} more disk space for a new copy`;
   return report.role || 'member';
 }
 
