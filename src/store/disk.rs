@@ -68,6 +68,10 @@ pub trait DiskFile: Send + Sync {
     }
     /// Hints that a range will be read soon, so that the disk can serve several reads concurrently.
     fn prefetch(&self, _offset: u64, _length: usize) {}
+    /// Returns the usual unit in which the file is cached, in bytes.
+    fn page_size(&self) -> u32 {
+        1
+    }
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Makes all earlier writes durable. After an error their durability is unknown, and reads may return
@@ -160,6 +164,10 @@ impl DiskFile for fs::File {
 
     fn prefetch(&self, offset: u64, length: usize) {
         crate::system::prefetch(self, offset, length as u64);
+    }
+
+    fn page_size(&self) -> u32 {
+        4096
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {

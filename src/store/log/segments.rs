@@ -48,6 +48,8 @@ const PREALLOCATION_SIZE: usize = 1 << 20;
 /// Frames up to this size trigger preallocation, and entries up to this size are copied into the write
 /// buffer.
 const SMALL_WRITE_SIZE: usize = 32 << 10;
+/// Preallocation needs this many small frames in a row. Among large ones, the zeros would only double the writes.
+const MIN_SMALL_FRAMES: u32 = 16;
 /// Read size when searching for valid frames after an invalid one.
 const SCAN_BUFFER_SIZE: usize = 1 << 20;
 /// Capacity of the cache of recent entries, in bytes.
@@ -141,6 +143,8 @@ pub struct SegmentLog {
     compacted: Position,
     /// See [`RaftLog::keep_after`].
     kept_after: u64,
+    /// The number of frames since the last one of more than [`SMALL_WRITE_SIZE`], or more if there was none.
+    small_frames: u32,
     generation: u32,
     /// The locations of the entries after `truncated`.
     locations: VecDeque<EntryLocation>,
@@ -271,6 +275,7 @@ impl SegmentLog {
             truncated: Position::default(),
             compacted: Position::default(),
             kept_after: u64::MAX,
+            small_frames: MIN_SMALL_FRAMES,
             generation: 1,
             locations: VecDeque::new(),
             recent: EntryCache::default(),
@@ -622,12 +627,16 @@ impl SegmentLog {
         buffer.resize((end - begin) as usize, 0);
 
         // A small frame that extends the file also writes zeros ahead, so that the next syncs need not change its size.
-        if end > segment.length
-            && end - offset <= SMALL_WRITE_SIZE as u32
-            && segment.length < self.segment_size
+        let is_small = end - offset <= SMALL_WRITE_SIZE as u32;
+        self.small_frames = if is_small { self.small_frames.saturating_add(1) } else { 0 };
+        if end > segment.length && self.small_frames >= MIN_SMALL_FRAMES && segment.length < self.segment_size
         {
             let room = self.segment_size.saturating_sub(offset) as usize;
             buffer.resize(PREALLOCATION_SIZE.min(room).max(buffer.len()), 0);
+        } else if end < segment.length {
+            // A recycled file may have left the page cache. To write a part of a page, the kernel would first read the page.
+            let page_end = end.next_multiple_of(segment.file.page_size()).min(segment.length);
+            buffer.resize((page_end - begin) as usize, 0);
         }
 
         // Write what is buffered, and note where the entries are.
