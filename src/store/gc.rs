@@ -25,12 +25,11 @@ const MAX_BATCH_ROWS: usize = 1000;
 const ROW_OVERHEAD: usize = 96;
 /// Maximum total size, in bytes, of the rows that are buffered in order to read their values in disk order.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Each round relocates 1/N of the live bytes and then rescans the index. A scan takes longer on a larger data set,
-/// so rounds must be larger to amortize its cost.
-const ROUNDS_PER_DATA_SET: u64 = 32;
-/// The minimum and maximum number of bytes that a round relocates.
+/// Each round relocates 1/N of the live bytes, and scans the index twice. A scan takes longer on a larger data set, so rounds
+/// have no maximum size.
+const ROUNDS_PER_DATA_SET: u64 = 16;
+/// The minimum number of bytes that a round relocates.
 const MIN_ROUND_BYTES: u64 = 128 << 20;
-const MAX_ROUND_BYTES: u64 = 1 << 30;
 
 /// A value that has been copied to a new location, and whose row has yet to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -185,8 +184,7 @@ pub fn collect(
             files.iter().map(|(file, length)| (live_in(file) * 1000 / length.max(&1), *file)).collect();
         sparsest.sort_unstable();
         // Space is freed only at the end of a round, so a large round must not take much of the remaining space.
-        let round_bytes =
-            (live / ROUNDS_PER_DATA_SET).min(copy_budget / 4).clamp(MIN_ROUND_BYTES, MAX_ROUND_BYTES);
+        let round_bytes = (live / ROUNDS_PER_DATA_SET).min(copy_budget / 4).max(MIN_ROUND_BYTES);
         let mut bytes = 0;
         let mut chosen = BTreeSet::new();
         for (live_per_mille, file) in sparsest {
