@@ -3,8 +3,8 @@
 //! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB's own
 //! filters avoid reading blocks, but it would still search its memtable and the index of one table per level.
 //!
-//! The filter contains every row that has existed since the database was opened, so it also holds for every
-//! snapshot. Rows are never removed from it.
+//! The filter contains every current row. A deleted row stays in it, so a small database whose keys come and go fills it too. It
+//! is then [cleared](BloomFilter::clear) and loaded again.
 //!
 //! The filter grows by adding layers (Almeida et al., "Scalable Bloom Filters", 2007).
 
@@ -14,6 +14,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{
     AtomicBool, AtomicU64, AtomicUsize,
     Ordering::{Acquire, Relaxed, Release},
+    fence,
 };
 
 /// Capacity of the first layer, in rows. Each further layer is [`GROWTH_FACTOR`] times larger.
@@ -25,7 +26,7 @@ const BITS_PER_ROW: u32 = 5;
 
 /// A set of rows with no false negatives and a false-positive rate below 2%.
 pub(crate) struct BloomFilter {
-    layers: [OnceLock<Layer>; 4],
+    layers: [OnceLock<Layer>; 5],
     /// Maximum size of a layer, in bytes.
     max_layer_bytes: usize,
     hasher: RandomState,
@@ -33,6 +34,8 @@ pub(crate) struct BloomFilter {
     complete: AtomicBool,
     /// Whether an insert was dropped for lack of capacity.
     full: AtomicBool,
+    /// How often it has been cleared.
+    clears: AtomicU64,
 }
 
 struct Layer {
@@ -50,6 +53,7 @@ impl BloomFilter {
             hasher: RandomState::default(),
             complete: AtomicBool::default(),
             full: AtomicBool::default(),
+            clears: AtomicU64::default(),
         }
     }
 
@@ -59,9 +63,22 @@ impl BloomFilter {
         self.complete.store(true, Release);
     }
 
-    /// Returns whether all rows that existed when the filter was created have been inserted.
-    pub(super) fn is_complete(&self) -> bool {
-        self.complete.load(Acquire)
+    /// Removes all rows, and makes the filter incomplete. Lookups may run meanwhile, but no insert.
+    pub(super) fn clear(&self) {
+        self.complete.store(false, Relaxed);
+        self.clears.fetch_add(1, Release);
+        // A lookup that sees a cleared word also sees the new count.
+        fence(Release);
+        for layer in self.layers() {
+            layer.words.iter().for_each(|word| word.store(0, Relaxed));
+            layer.rows.store(0, Relaxed);
+        }
+        self.full.store(false, Release);
+    }
+
+    /// Returns the approximate number of rows.
+    pub(super) fn rows(&self) -> usize {
+        self.layers().map(|layer| layer.rows.load(Relaxed)).sum()
     }
 
     /// Returns whether the filter has overflowed. A full filter never reports a row as absent.
@@ -94,12 +111,16 @@ impl BloomFilter {
         self.full.store(true, Relaxed);
     }
 
-    /// Returns `true` only if `row` was never inserted.
+    /// Returns `true` only if `row` has not been inserted since the filter was created or cleared.
     pub(crate) fn is_definitely_absent(&self, row: &[u8]) -> bool {
-        self.is_complete() && !self.is_full() && {
-            let hash = self.hasher.hash_one(row);
-            !self.layers().any(|layer| layer.may_contain(hash))
+        let clears = self.clears.load(Acquire);
+        if !self.complete.load(Acquire) || self.full.load(Acquire) {
+            return false;
         }
+        let hash = self.hasher.hash_one(row);
+        let is_absent = !self.layers().any(|layer| layer.may_contain(hash));
+        fence(Acquire);
+        is_absent && self.clears.load(Relaxed) == clears
     }
 
     fn layers(&self) -> impl Iterator<Item = &Layer> {

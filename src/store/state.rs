@@ -131,8 +131,8 @@ pub trait State: Send + Sync {
         Ok(self.get(row)?.map(Bytes::from))
     }
 
-    /// Returns `true` only if `row` has not existed since the state was opened. Never reads the disk.
-    fn never_had(&self, _row: &[u8]) -> bool {
+    /// Returns `true` only if `row` does not exist now. An older view may still have it. Never reads the disk.
+    fn is_definitely_absent(&self, _row: &[u8]) -> bool {
         false
     }
 

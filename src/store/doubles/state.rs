@@ -7,8 +7,6 @@ use crate::store::keys::COUNTERS_ROW;
 use crate::store::record;
 use crate::store::state::{GenerationBuilder, Generations, State, View, Visitor, WriteBatch};
 use crate::store::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
-use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
@@ -84,13 +82,7 @@ pub struct MemoryGenerations {
 
 impl MemoryGenerations {
     fn state(&self, number: u32) -> MemoryState {
-        MemoryState {
-            disk: self.disk.clone(),
-            epoch: self.epoch,
-            number,
-            values: self.values.clone(),
-            deleted: Mutex::default(),
-        }
+        MemoryState { disk: self.disk.clone(), epoch: self.epoch, number, values: self.values.clone() }
     }
 }
 
@@ -161,7 +153,6 @@ struct MemoryState {
     epoch: u64,
     number: u32,
     values: Arc<ValueLog>,
-    deleted: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl MemoryState {
@@ -216,13 +207,11 @@ impl State for MemoryState {
         self.view()?.scan(from, to, visit)
     }
 
-    fn never_had(&self, row: &[u8]) -> bool {
-        self.get(row).is_ok_and(|value| value.is_none()) && !self.deleted.lock().contains(row)
+    fn is_definitely_absent(&self, row: &[u8]) -> bool {
+        self.get(row).is_ok_and(|value| value.is_none())
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<()> {
-        let deleted = batch.changes.iter().filter(|(_, value)| value.is_none());
-        self.deleted.lock().extend(deleted.map(|(row, _)| row.clone()));
         if self.disk.lock().split_batches && batch.changes.len() > 1 {
             let is_counters = |(row, _): &(Vec<u8>, _)| row == &COUNTERS_ROW;
             let (counters, changes) = batch.changes.iter().cloned().partition(is_counters);

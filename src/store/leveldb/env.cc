@@ -33,6 +33,8 @@ constexpr size_t kReadAheadBytes = 64 << 10;
 // LevelDB runs the compactions of all databases on a single thread.
 thread_local bool is_compaction_thread = false;
 
+thread_local size_t bytes_read = 0;
+
 Status ToStatus(const std::string& path, int error) {
   if (error == 0) return Status::OK();
   if (error == EBADMSG) return Status::Corruption(path, "the table footer has an invalid block handle");
@@ -46,6 +48,7 @@ class TableFile final : public leveldb::RandomAccessFile {
   ~TableFile() override { catstore_close_table(table_); }
 
   Status Read(uint64_t offset, size_t length, Slice* result, char* scratch) const override {
+    bytes_read += length;
     if (is_compaction_thread) {
       bool is_sequential = offset == next_offset_;
       next_offset_ = offset + length;
@@ -131,3 +134,6 @@ void SetCatstoreDefaults(leveldb::Options* options) {
   options->env = env;
   options->filter_policy = filter;
 }
+
+// Returns how much this thread has read from tables. A patch in patches/leveldb charges that to a table that it opens.
+size_t CatstoreBytesRead() { return bytes_read; }

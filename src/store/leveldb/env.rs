@@ -5,8 +5,11 @@
 //! - Tables are not memory-mapped, so a bad sector is reported as an error instead of killing the process.
 //! - Reads take part in [`page_cache::probe`].
 //! - The footer of a table is validated before LevelDB uses it.
+//!
+//! A patch also limits the open tables by the memory of their indexes and filters, which is what opening them reads.
 
 use crate::store::page_cache;
+use crate::system::memory_limit;
 use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::fs::File;
 use std::io;
@@ -16,6 +19,14 @@ use std::os::unix::fs::FileExt as _;
 /// The size of a table's footer in bytes. It consists of two block handles, padding, and a magic number.
 pub(super) const FOOTER_SIZE: usize = 48;
 const TABLE_MAGIC: [u8; 8] = 0xdb47_7524_8b80_fb57_u64.to_le_bytes();
+/// The open tables of a database take at most one part in this many of the memory. During a copy, a node has two databases.
+const MEMORY_SHARE: usize = 6;
+
+/// Returns the memory for the open tables of one database, in bytes.
+#[unsafe(no_mangle)]
+extern "C" fn catstore_open_tables_budget() -> usize {
+    memory_limit() / MEMORY_SHARE
+}
 
 /// Opens the table at `path`. Returns 0 or an `errno`, which is `EBADMSG` for an invalid footer.
 ///

@@ -31,7 +31,7 @@ use leveldb::iterator::{Iterable, LevelDBIterator};
 use leveldb::options::{Options, ReadOptions, WriteOptions};
 use leveldb::snapshots::{Snapshot, Snapshots};
 use leveldb_sys as sys;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use quick_cache::sync::GuardResult;
 use quick_cache::{OptionsBuilder, Weighter};
 use std::borrow::Cow;
@@ -41,7 +41,7 @@ use std::io;
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -56,9 +56,6 @@ const BLOCK_CACHE_SIZE: usize = 32 << 20;
 /// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
 const MAX_OPEN_FILES: usize = 50_000;
-/// One table may be kept open per this many bytes of memory. Each open table holds its index and filter blocks in
-/// memory. The filter takes 10 bits per row, and [`long_rows`] keeps the index below a fifth of the table.
-const MEMORY_PER_OPEN_TABLE: usize = 768 << 10;
 /// With a smaller memtable, nearly every version of a row would reach a table.
 const MIN_WRITE_BUFFER_SIZE: usize = 4 << 20;
 /// The memtable takes at most one part in this many of the volume, so that merging level 0 fits the default reserve.
@@ -72,9 +69,10 @@ const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// only if LevelDB cannot create files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Maximum size of a [`BloomFilter`] layer in bytes, enough for 30 million rows. Scaled down on small
-/// machines.
-const MAX_FILTER_SIZE: usize = 64 << 20;
+/// A layer of the [`BloomFilter`] takes at most one part in this many of the memory. With 2 GiB, it holds 38 million rows.
+const FILTER_MEMORY_SHARE: usize = 32;
+/// A full filter is loaded again once there has been one deletion for this many of its rows.
+const FILTER_ROWS_PER_DELETION: usize = 4;
 /// Rows loaded into the filter per step. The first step runs when the database is opened, and is enough to load a
 /// small database completely.
 const FILTER_LOAD_BATCH: usize = 1 << 14;
@@ -155,6 +153,11 @@ pub struct LevelDbState {
     cache: RowCache,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
+    /// Shared by writes, whose rows are in the filter before the loader can find them. Clearing the filter excludes them.
+    filter_lock: RwLock<()>,
+    is_loading_filter: AtomicBool,
+    /// The number of deletions since the filter was cleared.
+    deletions: AtomicUsize,
     dir: PathBuf,
     failure: OnceLock<Error>,
     /// The earliest time ([`now_ms`]) at which [`LevelDbState::compact_tombstones`] may run again.
@@ -175,24 +178,22 @@ impl LevelDbState {
     ///
     /// [`ErrorCode::Corrupt`] if the database is corrupt, [`ErrorCode::Io`] if it cannot be accessed.
     pub fn open(dir: &Path, create: bool, context: &LevelDbContext) -> Result<Arc<LevelDbState>> {
-        let state = LevelDbState::open_without_filter(dir, create, context)?;
+        let state =
+            LevelDbState::open_without_filter(dir, create, context, memory_limit() / FILTER_MEMORY_SHARE)?;
         let mut next = Vec::new();
         if !state.load_filter(&mut next, FILTER_LOAD_BATCH) {
-            // Hold only a weak reference between steps, so that the database can be closed in the meantime.
-            let state = Arc::downgrade(&state);
-            spawn("filter", move || {
-                lower_thread_priority();
-                while state.upgrade().is_some_and(|state| !state.load_filter(&mut next, FILTER_LOAD_BATCH)) {}
-            });
+            state.load_filter_in_background(next);
         }
         Ok(state)
     }
 
-    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller.
+    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller. A layer of the filter takes at most
+    /// `filter_bytes`.
     pub(super) fn open_without_filter(
         dir: &Path,
         create: bool,
         context: &LevelDbContext,
+        filter_bytes: usize,
     ) -> Result<Arc<LevelDbState>> {
         if !create {
             prepare_for_open(dir)?;
@@ -223,7 +224,10 @@ impl LevelDbState {
         Ok(Arc::new_cyclic(|this| LevelDbState {
             database,
             cache,
-            filter: BloomFilter::new(scale_to_memory(MAX_FILTER_SIZE)),
+            filter: BloomFilter::new(filter_bytes),
+            filter_lock: RwLock::default(),
+            is_loading_filter: AtomicBool::new(true),
+            deletions: AtomicUsize::new(0),
             dir: dir.to_owned(),
             failure: OnceLock::new(),
             cooldown_until: AtomicU64::new(0),
@@ -237,11 +241,40 @@ impl LevelDbState {
     /// Loads up to `rows` existing rows into the filter, starting at `next` and advancing it. Returns `true`
     /// when there is nothing more to do.
     pub(super) fn load_filter(&self, next: &mut Vec<u8>, rows: usize) -> bool {
+        let is_done = self.insert_existing_rows(next, rows);
+        self.is_loading_filter.store(!is_done, Ordering::Release);
+        is_done
+    }
+
+    fn load_filter_in_background(&self, mut next: Vec<u8>) {
+        // Hold only a weak reference between steps, so that the database can be closed in the meantime.
+        let state = self.this.clone();
+        spawn("filter", move || {
+            lower_thread_priority();
+            while state.upgrade().is_some_and(|state| !state.load_filter(&mut next, FILTER_LOAD_BATCH)) {}
+        });
+    }
+
+    /// Loads the filter again if it is full, and many of its rows have been deleted.
+    fn renew_filter(&self) {
+        let is_due = self.filter.is_full()
+            && self.deletions.load(Ordering::Relaxed) >= self.filter.rows() / FILTER_ROWS_PER_DELETION;
+        if !is_due || self.is_loading_filter.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let no_writes = self.filter_lock.write();
+        self.filter.clear();
+        self.deletions.store(0, Ordering::Relaxed);
+        drop(no_writes);
+        self.load_filter_in_background(Vec::new());
+    }
+
+    fn insert_existing_rows(&self, next: &mut Vec<u8>, rows: usize) -> bool {
         let iterator = self.database.iter(read_options(&[], None));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.seek(next);
         for _ in 0..rows {
-            // If a read fails or the filter is full, the filter stays incomplete and is never used. A read error
+            // If a read fails or the filter is full, the filter stays incomplete and is not used. A read error
             // is reported by whichever request needs the affected rows.
             if cursor.error().is_some() || self.filter.is_full() {
                 return true;
@@ -326,6 +359,8 @@ impl LevelDbState {
         let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
         let long = long.inspect_err(|error| self.latch(error.clone()))?;
         let short = batch.changes.iter().filter(|(row, _)| is_short(row));
+        self.renew_filter();
+        let _keeps_filter = self.filter_lock.read();
         let mut changes = Writebatch::new();
         for (key, value) in short.map(|(row, value)| (row, value)).chain(&long) {
             match value {
@@ -334,10 +369,7 @@ impl LevelDbState {
                     changes.put(RawKey::of(key), value);
                 }
                 None => {
-                    // An older view may still contain the row, and the filter's loader will no longer find it.
-                    if !self.filter.is_complete() {
-                        self.filter.insert(root_key(key));
-                    }
+                    self.deletions.fetch_add(1, Ordering::Relaxed);
                     changes.delete(RawKey::of(key));
                 }
             }
@@ -499,7 +531,7 @@ impl State for LevelDbState {
         if let Some(value) = self.cache.get(row) {
             return Ok(Some(value));
         }
-        if self.never_had(row) {
+        if self.is_definitely_absent(row) {
             return Ok(None);
         }
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
@@ -518,7 +550,7 @@ impl State for LevelDbState {
         }
     }
 
-    fn never_had(&self, row: &[u8]) -> bool {
+    fn is_definitely_absent(&self, row: &[u8]) -> bool {
         self.filter.is_definitely_absent(root_key(row))
     }
 
@@ -775,11 +807,10 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
     retry
 }
 
-/// Returns the limit on open tables, each of which takes a file descriptor and memory for its index and filter. A
-/// read from a table that is not open has to load them first.
+/// Returns the limit on open tables, each of which takes a file descriptor. [`mod@env`] also limits their memory. A read from a
+/// table that is not open has to load its index and its filter first.
 fn max_open_tables() -> i32 {
-    (memory_limit() / MEMORY_PER_OPEN_TABLE).min(open_file_limit() / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES)
-        as i32
+    (open_file_limit() / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32
 }
 
 /// Returns a key that sorts after all rows, used to form an empty range.
@@ -926,6 +957,27 @@ mod tests {
             std::thread::yield_now();
         }
         assert!(rows.into_iter().all(|number| state.get(&row(number)).unwrap().is_some()));
+    }
+
+    #[test]
+    fn filter_that_deleted_rows_have_filled_is_loaded_again() {
+        let dir = tempfile::tempdir().unwrap();
+        // Its only layer holds 65,536 rows.
+        let state =
+            LevelDbState::open_without_filter(dir.path(), true, &leveldb_context(), 128 << 10).unwrap();
+        assert!(state.load_filter(&mut Vec::new(), 1));
+        let row = |number: usize| format!("{number:06}").into_bytes();
+        for start in (0..80_000).step_by(1000) {
+            let rows = start..start + 1000;
+            let puts = rows.clone().map(|number| (row(number), Some(vec![1])));
+            state.write_large(WriteBatch { changes: puts.collect() }).unwrap();
+            let deletions = rows.skip(10).map(|number| (row(number), None));
+            state.write_large(WriteBatch { changes: deletions.collect() }).unwrap();
+        }
+        let backoff = Backoff::up_to(MAX_BACKOFF).within(Duration::from_secs(30));
+        assert!(backoff.wait_for(|| (10..100).any(|number| state.is_definitely_absent(&row(number)))));
+        let mut kept = (0..80_000).filter(|number| number % 1000 < 10);
+        assert!(kept.all(|number| state.get(&row(number)).unwrap().is_some()));
     }
 
     #[test]

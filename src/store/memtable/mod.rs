@@ -273,7 +273,8 @@ impl State for Memtable {
             layers.immutable.as_ref().is_some_and(|table| table.get(row, Sequence::MAX).is_some())
         };
         self.own_values.lock().add(&batch, self.value_log());
-        let size = layers.active.write(batch, |row| !is_draining(row) && self.state.never_had(row));
+        let size =
+            layers.active.write(batch, |row| !is_draining(row) && self.state.is_definitely_absent(row));
         let fullness = self.fullness(&layers, size);
         drop(layers);
         if fullness >= 2 * MAX_WRITE_BACKLOG {
@@ -419,7 +420,7 @@ impl View for MemtableView {
 
     fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         // If the base lacks the guard, its iterator would run on to whichever row comes next.
-        let is_new = self.memtable.state.never_had(guard)
+        let is_new = self.memtable.state.is_definitely_absent(guard) && self.is_recent()
             || self.layers.get(guard, *self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
         self.merge(from, guard, is_new, visit)
     }

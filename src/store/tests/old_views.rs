@@ -49,7 +49,7 @@ impl Store {
         let context =
             LevelDbContext { value_log, cache_size: [4 << 10, 1 << 20][rng.up_to(1)], ..leveldb_context() };
         let path = dir.join("index");
-        let index = LevelDbState::open_without_filter(&path, !path.exists(), &context).unwrap();
+        let index = LevelDbState::open_without_filter(&path, !path.exists(), &context, 1 << 20).unwrap();
         let spawners: [SpawnFn; 2] = [|work| work(), |work| drop(std::thread::spawn(work))];
         let state = Memtable::new(index.clone(), 4 << (10 + rng.up_to(6)), spawners[rng.up_to(1)]);
         Store { index, state, filter_position: Vec::new(), views: Vec::new() }
