@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// How long a replica may take to replay its log and become ready.
+/// How long a replica may take to become ready, after the last entry that it has applied.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A replica that lags behind by more than this many milliseconds has lost contact with its leader.

@@ -27,8 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_CAUGHT_UP_LAG_MS: u64 = 500;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for computing digests. It grows by one second per 16 MiB of data.
-const MIN_DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member may take to begin a digest. The time for computing it depends on the data and the disk.
+const DIGEST_START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Other members may take this many times as long as this one.
+const MAX_DIGEST_TIME_RATIO: u32 = 10;
 /// The maximum number of attempts to compare digests. A retry is needed after a leader change, for example.
 const MAX_DIGEST_ATTEMPTS: usize = 5;
 const DIGEST_RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -148,17 +150,21 @@ fn fetch_digests(worker: &Worker, replica: &Replica<Keyspace>, others: &[u32]) -
         }
         Leader::Unknown => return Err(unreachable("the group has no leader")),
     }
-    let mut deadline = started + MIN_DIGEST_TIMEOUT + Duration::from_secs(worker.stats().bytes >> 24);
     let local = loop {
         open_replica(worker)?;
+        let is_overdue = started.elapsed() > DIGEST_START_TIMEOUT && !replica.is_computing_digest();
         if let Some(local) = replica.digest(id) {
             break local;
         }
-        if replica.stats().snapshots > snapshots || Instant::now() > deadline {
+        if replica.stats().snapshots > snapshots || is_overdue {
             return Err(unreachable("this replica skipped the request for a digest, or timed out"));
         }
         std::thread::sleep(POLL_INTERVAL);
     };
+    // Even if this member has its data in memory, another may have to read it from a slow disk.
+    let reading_time = Duration::from_secs(worker.stats().bytes >> 24);
+    let mut deadline =
+        started + DIGEST_START_TIMEOUT + reading_time + started.elapsed() * MAX_DIGEST_TIME_RATIO;
     let mut digests = Digests { local, others: others.iter().map(|other| (*other, None)).collect() };
     let mut reachable = others.to_vec();
     loop {

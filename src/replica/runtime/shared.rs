@@ -145,6 +145,8 @@ pub struct Shared<M: StateMachine> {
     pub transfer: Mutex<Option<SnapshotProgress>>,
     /// The most recent digests, with the IDs of the instructions that requested them.
     pub digests: Mutex<VecDeque<(u64, Digest)>>,
+    /// The number of digests that are being computed.
+    pub running_digests: AtomicU64,
     pub watchdog: Watchdog,
     /// See [`super::handle::Replica::waited_us`].
     pub fsync_us: AtomicU64,
@@ -173,6 +175,7 @@ impl<M: StateMachine> Shared<M> {
             min_deadline: AtomicU64::default(),
             transfer: Mutex::default(),
             digests: Mutex::default(),
+            running_digests: AtomicU64::new(0),
             watchdog: Watchdog::new(),
             fsync_us: AtomicU64::default(),
             replication_us: AtomicU64::default(),

@@ -29,8 +29,9 @@ const PAUSE_RATIO: u32 = 9;
 /// Value-log GC is considered to be behind once the segments that the Raft log has released since the last pass began
 /// exceed 1/N of the data size. It then runs without a pause and at normal priority, to keep up with heavy writes.
 const BACKLOG_DIVISOR: u64 = 16;
-/// Deleting this much data triggers a scan for garbage.
+/// Deleting this much data triggers a scan for garbage, if it is also 1/N of what remains. The scan reads the whole index.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
+const SIGNIFICANT_DIVISOR: u64 = 32;
 /// A mostly idle replica with less data than this does not keep spare log segments.
 const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
 /// With less free space than this, GC does not copy values while the index is being compacted: each task assumes
@@ -362,7 +363,7 @@ where
             || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
             || pressure == Pressure::Full
             || data_bytes < SIGNIFICANT_BYTES
-            || *peak_bytes > data_bytes + SIGNIFICANT_BYTES;
+            || *peak_bytes > data_bytes + SIGNIFICANT_BYTES.max(data_bytes / SIGNIFICANT_DIVISOR);
         if force_scan {
             *peak_bytes = data_bytes;
         }
@@ -453,6 +454,7 @@ where
     /// Computes a digest in the background.
     pub(super) fn start_digest(&self, task: DigestTask) {
         let shared = self.inbox.shared.clone();
+        shared.running_digests.fetch_add(1, Ordering::AcqRel);
         spawn("digest", move || {
             lower_thread_priority();
             match digest::compute(&*task.view, task.index, &|| shared.closing.load(Ordering::Relaxed)) {
@@ -470,6 +472,7 @@ where
                     shared.fail_if_live(&task.state, &error);
                 }
             }
+            shared.running_digests.fetch_sub(1, Ordering::AcqRel);
         });
     }
 }

@@ -146,10 +146,17 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// # Errors
     ///
-    /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes.
+    /// Returns the error that stopped the replica, or `NoQuorum` if the deadline passes. It is extended for as long as
+    /// entries are being applied, which a cold disk makes slow.
     pub fn wait_ready(&self, deadline: Instant) -> Result<()> {
-        let mut backoff = Backoff::up_to(READY_POLL_INTERVAL).within(deadline.remaining());
+        let patience = deadline.remaining();
+        let mut backoff = Backoff::up_to(READY_POLL_INTERVAL).within(patience);
+        let mut applied = 0;
         loop {
+            let previous = std::mem::replace(&mut applied, self.shared.stats.lock().applied);
+            if applied > previous {
+                backoff = backoff.within(patience);
+            }
             self.shared.check_open().map_err(|error| self.shared.failure().unwrap_or(error))?;
             let is_sole_voter = || {
                 let stats = self.shared.stats.lock();
@@ -514,6 +521,11 @@ impl<M: StateMachine> Replica<M> {
     pub fn digest(&self, id: u64) -> Option<Digest> {
         let digests = self.shared.digests.lock();
         digests.iter().find(|(digest_id, _)| *digest_id == id).map(|(_, digest)| digest.clone())
+    }
+
+    /// Returns whether any digest is being computed.
+    pub fn is_computing_digest(&self) -> bool {
+        self.shared.running_digests.load(Ordering::Acquire) > 0
     }
 
     /// Sets the membership that the group converges to while this member is its leader.
