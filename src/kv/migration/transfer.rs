@@ -16,6 +16,8 @@ use std::ops::ControlFlow;
 pub const CHUNK_BYTES: usize = 512 << 10;
 /// Maximum number of rows examined for one chunk, whether or not they migrate.
 const MAX_EXAMINED_ROWS: usize = 20_000;
+/// Maximum number of changed rows in one chunk. They are not in key order, so each can cost a disk read in both groups.
+const MAX_CHANGED_ROWS: usize = 1000;
 /// Approximate overhead of a row in bytes, in addition to its key and value.
 const ROW_OVERHEAD: usize = 16;
 
@@ -97,7 +99,7 @@ impl TransferChunk {
             if seen.insert(row.to_vec()) {
                 self.push(view, row, view.get(row)?.as_deref())?;
             }
-            let is_full = self.bytes >= limit || seen.len() >= MAX_EXAMINED_ROWS;
+            let is_full = self.bytes >= limit || seen.len() >= MAX_CHANGED_ROWS;
             Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         };
         try_scan(|visit| view.scan(&keys::outbox(first), &keys::outbox(u64::MAX), visit), visit)?;
