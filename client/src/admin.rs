@@ -10,7 +10,7 @@ use crate::http::{NodeRequest, NodeResponse, encode_json};
 use crate::parallel::parallel_map;
 use crate::retry::MAX_ATTEMPT_TIMEOUT;
 use crate::routes::{METADATA_TIMEOUT, Target};
-use crate::{Client, parse_address};
+use crate::{Client, MAX_TIMEOUT, parse_address};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::{Duration, Instant};
@@ -279,10 +279,14 @@ impl Client {
     pub fn read_backup(&self, backup: &BackupView, position: &[u8]) -> Result<Vec<u8>> {
         let request = NodeRequest::idempotent(Method::POST, format!("/admin/backups/{}", backup.id));
         let request = request.body("application/octet-stream", position);
-        Backoff::up_to(BACKUP_RETRY_DELAY).within(self.timeout / 3).retry(Error::is_transient, || {
-            let response = self.send_to_node(&backup.node, &request, MAX_ATTEMPT_TIMEOUT);
-            response.and_then(|response| response.unlimited().bytes()).map_err(|failure| failure.error)
-        })
+        Backoff::up_to(BACKUP_RETRY_DELAY).retry_outages(
+            self.timeout.max(2 * MAX_ATTEMPT_TIMEOUT),
+            Error::is_transient,
+            || {
+                let response = self.send_to_node(&backup.node, &request, MAX_ATTEMPT_TIMEOUT);
+                response.and_then(|response| response.unlimited().bytes()).map_err(|failure| failure.error)
+            },
+        )
     }
 
     /// Executes a load, which writes keys of any type atomically, and returns the reply. `key` is one of its keys, in
@@ -299,6 +303,19 @@ impl Client {
             NodeRequest::write(Method::POST, path, &[ErrorCode::ConditionFailed, ErrorCode::NotFound]);
         let request = request.body("application/octet-stream", load);
         self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes)
+    }
+
+    /// Like [`Client::load`], but waits up to five minutes for a server that restarts. It is for a job that has taken hours.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::load`].
+    pub fn load_patiently(&self, key: &[u8], load: &[u8]) -> Result<Vec<u8>> {
+        let patient = Client { timeout: MAX_TIMEOUT, ..self.database(0)? };
+        // A closed store has not executed the request.
+        let is_closed = |error: &Error| error.code() == ErrorCode::Closed;
+        Backoff::up_to(BACKUP_RETRY_DELAY)
+            .retry_outages(MAX_TIMEOUT, is_closed, || patient.load(Some(key), load, None))
     }
 
     /// Sends a request of an archiver to the leader of `group`, and returns the reply. The encodings of both are not a stable

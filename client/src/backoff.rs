@@ -60,6 +60,33 @@ impl Backoff {
         }
     }
 
+    /// Like [`Backoff::retry`], but gives up only after failures that have lasted for `patience`. An attempt that takes longer
+    /// than that has made progress, so its failure begins a new outage.
+    ///
+    /// # Errors
+    ///
+    /// The first error that is not transient, or the last error of an outage that is too long.
+    pub fn retry_outages<T>(
+        mut self,
+        patience: Duration,
+        is_transient: impl Fn(&Error) -> bool,
+        mut attempt: impl FnMut() -> Result<T>,
+    ) -> Result<T> {
+        loop {
+            let started = Instant::now();
+            let error = match attempt() {
+                Err(error) if is_transient(&error) => error,
+                result => return result,
+            };
+            if self.deadline.is_none() || started.elapsed() > patience {
+                self = self.within(patience);
+            }
+            if !self.sleep() {
+                return Err(error);
+            }
+        }
+    }
+
     /// Calls `check` until it returns a value, and blocks in between. Returns `None` once the backoff has ended.
     pub fn poll<T>(mut self, mut check: impl FnMut() -> Option<T>) -> Option<T> {
         loop {

@@ -20,7 +20,7 @@ const MAX_TIMEOUTS: u32 = 3;
 
 /// Repeats `attempt` while the cluster is unavailable. It must be safe to repeat.
 pub fn persist<T>(attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    Backoff::up_to(Duration::from_secs(1)).within(MAX_OUTAGE).retry(Error::is_transient, attempt)
+    Backoff::up_to(Duration::from_secs(1)).retry_outages(MAX_OUTAGE, Error::is_transient, attempt)
 }
 
 /// Returns the locks of all groups, and the time of one.

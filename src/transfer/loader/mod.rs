@@ -456,7 +456,7 @@ impl Sender {
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
         let load = if self.first_steps.is_empty() { load } else { &[&self.first_steps, load].concat() };
-        self.client.load(Some(key), load, None).map(drop)
+        self.client.load_patiently(key, load).map(drop)
     }
 
     /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that follow under a

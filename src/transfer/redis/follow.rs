@@ -175,8 +175,8 @@ impl Follower<'_> {
         let started = Instant::now();
         let replication_id = link.replication_id.clone();
         let mut first = Some(link);
-        let backoff = Backoff::up_to(Duration::from_secs(2)).within(DOWNLOAD_PATIENCE);
-        let (file, link) = backoff.retry(Error::is_transient, || {
+        let backoff = Backoff::up_to(Duration::from_secs(2));
+        let (file, link) = backoff.retry_outages(DOWNLOAD_PATIENCE, Error::is_transient, || {
             let mut link = first.take().map_or_else(|| Link::open(self.source, Request::Everything), Ok)?;
             if link.replication_id != replication_id
                 && Progress::position_of(&self.applier.lock.lock).is_some()
