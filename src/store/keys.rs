@@ -84,11 +84,15 @@ pub const FLUSH_ROW: [u8; 2] = [META, b'm'];
 
 /// A half-open range of rows.
 pub type RowRange = (&'static [u8], &'static [u8]);
+/// Like [`RowRange`], with bounds that are computed.
+pub type OwnedRange = (Vec<u8>, Vec<u8>);
 
 /// An upper bound that sorts after every row.
 pub const END: &[u8] = &[0xff];
 /// All rows.
 pub const ALL: RowRange = (&[], END);
+/// The state machine's metadata.
+pub const METADATA: RowRange = (&[META], &[META + 1]);
 /// Key counts.
 pub const KEY_COUNTS: RowRange = (&[META, KEY_COUNT], &[META, KEY_COUNT + 1]);
 /// Records.
@@ -233,7 +237,7 @@ pub fn ranges(filter: KindFilter) -> Vec<RowRange> {
 
 /// Returns the ranges, in ascending order, in which the kinds that match `filter` can have rows of `slots`. The records of
 /// database 0 are not ordered by slot, so they are included together.
-pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<OwnedRange> {
     let mut ranges = Vec::new();
     for kind in ROW_KINDS.iter().filter(|kind| filter(kind)) {
         if kind.slot == SlotSource::RowKey {
@@ -252,7 +256,7 @@ pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<(Vec<u8>, Vec<u8>
     }
     ranges.sort();
     // Each range costs a seek, so adjacent ones are merged.
-    let mut merged: Vec<(Vec<u8>, Vec<u8>)> = Vec::new();
+    let mut merged: Vec<OwnedRange> = Vec::new();
     for (from, to) in ranges {
         match merged.last_mut() {
             Some((_, end)) if *end == from => *end = to,
@@ -324,6 +328,22 @@ pub fn chunk(slot: u16, upload: u64, number: u32) -> Vec<u8> {
     with_prefix(CHUNK, &[&slot.to_be_bytes(), &upload.to_be_bytes(), &number.to_be_bytes()])
 }
 
+/// Returns the range of the chunks of an upload.
+pub fn chunks(slot: u16, upload: u64) -> OwnedRange {
+    rows_with_id(CHUNK, slot, upload)
+}
+
+fn rows_with_id(kind: u8, slot: u16, id: u64) -> OwnedRange {
+    [id, id.saturating_add(1)].map(|id| with_prefix(kind, &[&slot.to_be_bytes(), &id.to_be_bytes()])).into()
+}
+
+/// Decodes a chunk, or a part of a collection, into its slot and the ID of its upload, table or tree.
+pub fn decode_id(row: &[u8]) -> Option<(u16, u64)> {
+    let [CHUNK | MEMBER | MEMBER_INDEX | PAGE | OVERFLOW | TAIL, rest @ ..] = row else { return None };
+    let (slot, rest) = rest.split_first_chunk::<2>()?;
+    Some((u16::from_be_bytes(*slot), u64::from_be_bytes(*rest.first_chunk()?)))
+}
+
 /// Decodes a chunk row into (slot, upload).
 #[cfg(feature = "internals")]
 pub fn decode_chunk(row: &[u8]) -> Option<(u16, u64)> {
@@ -379,8 +399,8 @@ pub fn tail_of(row: &[u8]) -> Option<(Vec<u8>, u64)> {
 }
 
 /// Returns the range of the tails of table `id`.
-pub fn tails(slot: u16, id: u64) -> (Vec<u8>, Vec<u8>) {
-    [id, id.saturating_add(1)].map(|id| with_prefix(TAIL, &[&slot.to_be_bytes(), &id.to_be_bytes()])).into()
+pub fn tails(slot: u16, id: u64) -> OwnedRange {
+    rows_with_id(TAIL, slot, id)
 }
 
 /// Returns the length of the subkey of the member in `row`, including its tail.
@@ -395,7 +415,7 @@ pub fn guard(space: Space, slot: u16, id: u64) -> Vec<u8> {
 }
 
 /// Returns the range of the members of table `id` from the subkey `from` on. It ends at the guard.
-pub fn table_range(space: Space, slot: u16, id: u64, from: &[u8]) -> (Vec<u8>, Vec<u8>) {
+pub fn table_range(space: Space, slot: u16, id: u64, from: &[u8]) -> OwnedRange {
     (member(space, slot, id, from.max(&[0])), guard(space, slot, id))
 }
 
@@ -416,6 +436,11 @@ pub fn page(slot: u16, id: u64, number: u64) -> RowKey {
 /// Returns the row of a large element of tree `id`.
 pub fn overflow(slot: u16, id: u64, number: u64) -> RowKey {
     tree_row(OVERFLOW, slot, id, number)
+}
+
+/// Returns the ranges of the pages and of the large elements of tree `id`.
+pub fn tree_ranges(slot: u16, id: u64) -> [OwnedRange; 2] {
+    [PAGE, OVERFLOW].map(|kind| rows_with_id(kind, slot, id))
 }
 
 fn tree_row(kind: u8, slot: u16, id: u64, number: u64) -> RowKey {
@@ -462,7 +487,7 @@ pub fn cleanup_cursor(rows: RowRange, database: u8) -> Vec<u8> {
 }
 
 /// Returns the part of `rows` that belongs to `database`. Their kind must have [`SlotSource::RowKey`].
-pub fn rows_of_database(rows: RowRange, database: u8) -> (Vec<u8>, Vec<u8>) {
+pub fn rows_of_database(rows: RowRange, database: u8) -> OwnedRange {
     let (first, end) =
         slots::database_slot(database).map_or((0, slots::HASH_SLOT_COUNT), |slot| (slot, slot + 1));
     [first, end].map(|slot| [rows.0, &slot.to_be_bytes()].concat()).into()
@@ -503,7 +528,7 @@ pub fn decode_key_count(row: &[u8]) -> Option<u16> {
 }
 
 /// Returns the ranges of record rows that make up Redis database `database` (0 to 254).
-pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
+pub fn database_ranges(database: u8) -> Vec<OwnedRange> {
     let first = |database: u8| with_prefix(RECORD, &[&DATABASE_MARKER, &[database]]);
     match database {
         0 => vec![(vec![RECORD], first(1)), (first(DATABASE_COUNT), vec![RECORD + 1])],
@@ -511,8 +536,13 @@ pub fn database_ranges(database: u8) -> Vec<(Vec<u8>, Vec<u8>)> {
     }
 }
 
+/// Returns the range that has only the record of `key`.
+pub fn record_range(key: &[u8]) -> OwnedRange {
+    (record(key), with_prefix(RECORD, &[key, &[0]]))
+}
+
 /// Returns the range of record rows whose user key starts with `prefix`.
-pub fn records_with_prefix(prefix: &[u8]) -> (Vec<u8>, Vec<u8>) {
+pub fn records_with_prefix(prefix: &[u8]) -> OwnedRange {
     let from = record(prefix);
     let mut to = from.clone();
     while to.last() == Some(&0xff) {
@@ -571,7 +601,7 @@ pub fn decode_session_age(row: &[u8]) -> Option<(u64, [u8; 16])> {
 }
 
 /// Returns the range of session age rows up to and including `clock`.
-pub fn session_ages_until(clock: u64) -> (Vec<u8>, Vec<u8>) {
+pub fn session_ages_until(clock: u64) -> OwnedRange {
     (vec![SESSION_AGE], upper_bound(SESSION_AGE, clock))
 }
 

@@ -1,13 +1,13 @@
 //! Writes the keys of a cluster to an archive, or in another [`Format`], while the cluster keeps serving.
 //!
 //! Each group is read from a point-in-time snapshot, but different groups are read at different times. A snapshot is
-//! lost with its leader. What was read from it is then discarded, so that the output never mixes two snapshots.
+//! lost if its server stops. What was read from it is then discarded, so that the output never mixes two snapshots.
 
 use super::archive::{ArchiveEntry, ArchiveIndex, ArchiveWriter, ArchivedDatabases, Origin, PartNumber};
 use super::destination::Contents;
 use super::groups::highest_version;
 use super::gzip;
-use super::volume::{free_bytes, reserve_of_workers};
+use super::volume::{FREE_MARGIN, free_bytes, reserve_of_workers};
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, database_slots, slot};
 use crate::api::{BackupView, CollectionPage, SlotSet};
@@ -27,15 +27,18 @@ use indicatif::ProgressBar;
 use serde::de::DeserializeOwned;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Seek as _, SeekFrom, Write};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 use tempfile::SpooledTempFile;
 
-/// Maximum number of snapshots that are taken of one group. Each leader change requires another.
+/// Maximum number of snapshots that are taken of one group. Each restart of its server requires another.
 const MAX_SNAPSHOTS: usize = 10;
 /// How long a group may be unable to take a snapshot.
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest delay before a retry.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// A node releases a snapshot that has not been read for this long.
+pub(super) const SNAPSHOT_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A way to write keys to a file.
 pub trait Format {
@@ -116,9 +119,6 @@ struct Destination<F> {
     out: BufWriter<Output>,
     totals: Totals,
 }
-
-/// The space that a backup leaves to a worker on its volume, in addition to the worker's reserve.
-const FREE_MARGIN: u64 = 64 << 20;
 
 /// A file writer that limits its impact on a cluster running on the same machine.
 ///
@@ -285,7 +285,8 @@ impl Backup<'_> {
             to.out.get_mut().begin_group().map_err(write_error)?;
             let (group, snapshot) = first.take().map_or_else(|| take_snapshot(self.client, &missing), Ok)?;
             snapshots += 1;
-            let written = self.write_group(group, &snapshot, &missing, &mut to);
+            let written =
+                while_held(self.client, &snapshot, || self.write_group(group, &snapshot, &missing, &mut to));
             self.client.end_backup(&snapshot);
             let flushed = to.out.flush().map_err(write_error);
             let output = to.out.get_mut();
@@ -413,6 +414,20 @@ pub fn stream(
         }
     }
     format.finish(out).and_then(|()| out.flush()).map_err(write_error)
+}
+
+/// Runs `work`, and keeps `snapshot` from expiring meanwhile. A pipe or a bucket can block for longer than its lifetime.
+pub(super) fn while_held<T>(client: &Client, snapshot: &BackupView, work: impl FnOnce() -> T) -> T {
+    std::thread::scope(|scope| {
+        let (_is_working, has_ended) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while has_ended.recv_timeout(SNAPSHOT_LIFETIME / 4) == Err(RecvTimeoutError::Timeout) {
+                // If the snapshot is lost, `work` notices.
+                let _ = fetch::<()>(client, snapshot, &ExportRequest::Nothing);
+            }
+        });
+        work()
+    })
 }
 
 /// Takes a snapshot of the group that owns the first of the `missing` slots, and waits for the group if necessary.

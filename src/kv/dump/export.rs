@@ -36,6 +36,8 @@ pub enum ExportRequest {
     Keys(ExportPosition),
     /// The result of [`read_catalog`].
     Catalog { after: Option<LibraryOwner> },
+    /// An empty reply. Like any request, it keeps the snapshot from expiring.
+    Nothing,
 }
 
 /// The keys that an export has yet to return.
@@ -140,6 +142,7 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, request: &[u8]) -> Result<Vec<
     let encoded = match request {
         ExportRequest::Keys(position) => codec::encode(&read_batch(&snapshot, position).map_err(report)?),
         ExportRequest::Catalog { after } => codec::encode(&read_catalog(&snapshot, after).map_err(report)?),
+        ExportRequest::Nothing => Ok(Vec::new()),
     };
     encoded.map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
 }

@@ -6,6 +6,7 @@
 pub mod describe;
 pub mod events;
 pub mod export;
+pub mod key_rows;
 pub mod load;
 pub mod marks;
 pub mod replay;

@@ -3,8 +3,9 @@
 //! Entries carry effects, so a replay runs no commands. The last entry of each batch or long transaction holds the counters,
 //! and with them the time. A replay may stop after any such entry.
 
+use super::key_rows::KeyRows;
 use crate::api::SlotSet;
-use crate::api::slots::{SlotTable, database_of_slot, split_database};
+use crate::api::slots::{SlotTable, database_of_slot, database_slots, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
@@ -14,7 +15,7 @@ use crate::kv::txn::{Config, Published};
 use crate::kv::types::archive::HoldCommand;
 use crate::replica::raft::snapshot;
 use crate::replica::{StateMachine as _, parse_payload};
-use crate::store::keys;
+use crate::store::keys::{self, OwnedRange, RowKind, RowRange, SlotSource};
 use crate::store::scratch::ScratchState;
 use crate::store::state::{View, WriteBatch};
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,8 @@ pub struct EntrySummary {
     pub time: Option<u64>,
     /// The version of the last write. Only an entry with a time has it.
     pub version: Option<u64>,
+    /// The size of the group's keys and values. Only an entry with a time has it.
+    pub bytes: Option<u64>,
     /// The ID of the migration that changes the group's slots, and the slots afterwards.
     pub handover: Option<(u64, SlotSet)>,
     /// Whether it changes keys, libraries or slots, as opposed to the bookkeeping of the group.
@@ -80,6 +83,7 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
                 let counters = Counters::decode(value)?;
                 summary.time = Some(counters.wall_clock());
                 summary.version = Some(counters.version);
+                summary.bytes = Some(counters.bytes);
             }
             EntryItem::Transaction | EntryItem::Instruction(_) | EntryItem::Write { .. } => {}
         }
@@ -117,11 +121,46 @@ pub struct DatabaseRows {
     database: u8,
     /// A bit for the hash of each source, or empty. A collision only replays another row.
     sources: Vec<u64>,
+    /// Set if only some of its keys are needed.
+    keys: Option<KeyRows>,
+}
+
+/// What a replay has to be repeated with, before it can apply an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Missing {
+    /// All keys of the database.
+    OtherKeys,
+    /// The result of [`DatabaseRows::add_sources`].
+    Sources,
 }
 
 impl DatabaseRows {
     pub fn new(database: u8) -> DatabaseRows {
-        DatabaseRows { database, sources: Vec::new() }
+        DatabaseRows { database, sources: Vec::new(), keys: None }
+    }
+
+    /// Like [`DatabaseRows::new`], for the keys whose records are in these ranges, which must not overlap.
+    pub fn of_keys(database: u8, records: Vec<OwnedRange>) -> DatabaseRows {
+        DatabaseRows { keys: Some(KeyRows::new(records)), ..DatabaseRows::new(database) }
+    }
+
+    pub fn database(&self) -> u8 {
+        self.database
+    }
+
+    /// Returns where the base has the rows that are known so far.
+    fn first_ranges(&mut self) -> Vec<OwnedRange> {
+        if !self.sources.is_empty() {
+            return vec![to_owned(keys::ALL)];
+        }
+        let is_sorted_by_database =
+            |kind: &RowKind| kind.slot == SlotSource::RowKey || kind.range == keys::RECORDS;
+        let mut ranges = match &mut self.keys {
+            Some(keys) => keys.take_unread(),
+            None => keys::slot_ranges(is_sorted_by_database, &database_slots(self.database)),
+        };
+        ranges.extend([keys::METADATA, keys::CATALOGS].map(to_owned));
+        ranges
     }
 
     /// Adds the sources that an entry needs. They may be links themselves, so entries must be passed from last to first.
@@ -165,8 +204,15 @@ impl DatabaseRows {
     }
 
     fn contains(&self, row: &[u8]) -> bool {
-        self.is_own(row) || self.is_source(row)
+        match &self.keys {
+            Some(keys) => self.is_own(row) && !keys.excludes(row),
+            None => self.is_own(row) || self.is_source(row),
+        }
     }
+}
+
+fn to_owned((from, to): RowRange) -> OwnedRange {
+    (from.to_vec(), to.to_vec())
 }
 
 fn source_bit(row: &[u8]) -> (usize, u64) {
@@ -180,6 +226,8 @@ pub struct Replay {
     /// The rows before the transaction of which only some parts have been applied.
     before: Option<Arc<dyn View>>,
     only: Option<DatabaseRows>,
+    /// The ranges that have yet to be loaded from the base, apart from those that `only` is finding.
+    unread: Vec<OwnedRange>,
     /// What [`Replay::peek`] publishes, apart from the counters and the floors.
     published: Published,
 }
@@ -191,23 +239,41 @@ impl Replay {
         rows.write(initial_rows(&SlotTable::default())?)?;
         let published =
             Published { slots: Arc::new(SlotTable::with_single_owner(0)), ..Published::default() };
-        Ok(Replay { rows, before: None, only: None, published })
+        Ok(Replay { rows, before: None, only: None, unread: vec![to_owned(keys::ALL)], published })
     }
 
     /// Like [`Replay::new`], but ignores all other rows.
-    pub fn of_database(dir: &Path, rows: DatabaseRows) -> Result<Replay> {
-        Ok(Replay { only: Some(rows), ..Replay::new(dir)? })
+    pub fn of_database(dir: &Path, mut rows: DatabaseRows) -> Result<Replay> {
+        Ok(Replay { unread: rows.first_ranges(), only: Some(rows), ..Replay::new(dir)? })
     }
 
-    /// Returns whether an entry can be applied only after [`DatabaseRows::add_sources`].
-    pub fn lacks_sources(&self, payload: &[u8]) -> Result<bool> {
-        let Some(only) = self.only.as_ref().filter(|only| only.sources.is_empty()) else { return Ok(false) };
+    /// Returns whether it holds all rows of the group.
+    pub fn is_whole(&self) -> bool {
+        self.only.is_none()
+    }
+
+    /// Returns the ranges of the base that have to be [loaded](Replay::load) next. The base is complete once there are none.
+    pub fn next_ranges(&mut self) -> Vec<OwnedRange> {
+        let mut ranges = std::mem::take(&mut self.unread);
+        if let Some(keys) = self.only.as_mut().and_then(|only| only.keys.as_mut()) {
+            ranges.extend(keys.take_unread());
+        }
+        ranges
+    }
+
+    /// Looks at the next entry before it is applied. If something is missing, this replay cannot continue.
+    pub fn prepare(&mut self, payload: &[u8]) -> Result<Option<Missing>> {
+        let Some(only) = self.only.as_mut().filter(|only| only.sources.is_empty()) else { return Ok(None) };
+        if let Some(keys) = &mut only.keys {
+            let is_complete = keys.follow_entry(payload)?;
+            return Ok((!is_complete).then_some(Missing::OtherKeys));
+        }
         for item in items(payload)? {
             if only.missing_source(&item?).is_some() {
-                return Ok(true);
+                return Ok(Some(Missing::Sources));
             }
         }
-        Ok(false)
+        Ok(None)
     }
 
     fn needs(&self, row: &[u8]) -> bool {
@@ -219,6 +285,17 @@ impl Replay {
     pub fn load(&mut self, chunk: &[u8]) -> Result<()> {
         let mut batch = snapshot::decode(chunk)?.rows;
         batch.changes.retain(|(row, _)| self.needs(row));
+        if let Some(only) = &mut self.only
+            && let Some(keys) = &mut only.keys
+        {
+            for (row, value) in &batch.changes {
+                keys.follow_row(row, value.as_deref().unwrap_or_default())?;
+            }
+            if keys.is_full() {
+                only.keys = None;
+                self.unread = only.first_ranges();
+            }
+        }
         self.rows.write_sorted(batch)
     }
 

@@ -1,14 +1,14 @@
 //! What an undo needs from a repository: each key that a window has changed, its states before and after, and what has happened
 //! to it since.
 //!
-//! The entries of the window name the keys. For a whole period, the database is then replayed in the group that had a key at the start,
+//! The entries of the window name the keys. For a whole period, they are then replayed in the group that had a key at the start,
 //! and in the one that had it at the end. At most two groups are open at a time. For deletions, each group is replayed up to each of them.
 
 use super::catalog::{Catalog, Cut, LATEST};
 use super::log_reader::{LogReader, Read};
 use super::playback::Playback;
 use super::route::scratch_error;
-use super::window::{Reader, Selection, Stretch, check_order, is_same_log};
+use super::window::{NeededKeys, Reader, Selection, Stretch, check_order, is_same_log};
 use crate::api::slots::database_slots;
 use crate::api::{ClusterView, KeyType, SlotSet, find_database};
 use crate::backoff::Backoff;
@@ -182,6 +182,7 @@ pub fn for_each_change<'a>(
         slots: &slots,
         marks: &mut later.marks,
         omissions: &mut later.omissions,
+        needed: NeededKeys::default(),
     };
     match window {
         Window::Period { .. } => search.visit_period(&period, visit)?,
@@ -294,9 +295,15 @@ struct Search<'a> {
     slots: &'a SlotSet,
     marks: &'a mut Marks,
     omissions: &'a mut Omissions,
+    needed: NeededKeys,
 }
 
-impl Search<'_> {
+impl<'a> Search<'a> {
+    /// Returns the state of the needed keys before `stretch`.
+    fn play_before(&self, stretch: &Stretch<'a>) -> Result<Playback<'a>> {
+        Playback::before(self.reader.chain_reader(self.catalog), stretch, &self.needed.rows(self.selection))
+    }
+
     fn visit_period(&mut self, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<()> {
         let Search { reader, catalog, selection, slots, .. } = *self;
         let stretches = reader.stretches(catalog, period, slots)?;
@@ -305,6 +312,9 @@ impl Search<'_> {
                 self.omissions.add(&event, selection);
                 match event {
                     Event::Key(event) if selection.contains(event.key) => {
+                        if event.effect.is_requested() {
+                            self.needed.add(event.key);
+                        }
                         self.marks.add(event).map_err(scratch_error)?
                     }
                     Event::Flush(flush) => self.marks.add_flush(&flush),
@@ -312,6 +322,9 @@ impl Search<'_> {
                 }
                 Ok(())
             })?;
+        }
+        if self.marks.has_flush(slots) {
+            self.needed.add_all();
         }
 
         let stretch_of = |cut: &Cut<'_>| {
@@ -323,8 +336,7 @@ impl Search<'_> {
             if self.marks.count(&first_owner.slots) == 0 && !self.marks.has_flush(&first_owner.slots) {
                 continue;
             }
-            let mut playback =
-                Playback::before(reader, catalog, stretch_of(&first_owner)?, selection.database)?;
+            let mut playback = self.play_before(stretch_of(&first_owner)?)?;
             let before = playback.snapshot()?;
             self.marks
                 .add_flushed_keys(&before, &first_owner.slots, |key| selection.contains(key))
@@ -340,7 +352,7 @@ impl Search<'_> {
                     self.visit_keys(&shared, &before, &playback.snapshot()?, visit)?;
                 } else {
                     let end = Stretch { after: stretch.last, ..*stretch };
-                    let mut other = Playback::before(reader, catalog, &end, selection.database)?;
+                    let mut other = self.play_before(&end)?;
                     self.visit_keys(&shared, &before, &other.snapshot()?, visit)?;
                 }
             }
@@ -377,12 +389,18 @@ impl Search<'_> {
                 self.omissions.add(&event, selection);
                 match event {
                     Event::Key(event) if selection.contains(event.key) => {
-                        has_deletions |= event.effect.is_deletion();
+                        if event.effect.is_deletion() {
+                            has_deletions = true;
+                            self.needed.add(event.key);
+                        }
                         if event.effect == Effect::Created {
                             self.marks.add_creation(event).map_err(scratch_error)?;
                         }
                     }
-                    Event::Flush(flush) => has_deletions |= flush.emptied_slots().overlaps(slots),
+                    Event::Flush(flush) if flush.emptied_slots().overlaps(slots) => {
+                        has_deletions = true;
+                        self.needed.add_all();
+                    }
                     _ => {}
                 }
                 Ok(())
@@ -398,6 +416,7 @@ impl Search<'_> {
     /// Returns whether the flush with this ID exists.
     fn visit_flush(&mut self, id: u64, period: &Range<u64>, visit: &mut dyn Visitor) -> Result<bool> {
         let Search { reader, catalog, selection, slots, .. } = *self;
+        self.needed.add_all();
         // The flushes of two groups can have the same ID.
         let mut exists = false;
         for stretch in reader.stretches(catalog, period, slots)? {
@@ -422,12 +441,12 @@ impl Search<'_> {
     /// Visits the state before each deletion in `stretch`, or only that before the flush with this version.
     fn replay_deletions(
         &mut self,
-        stretch: &Stretch<'_>,
+        stretch: &Stretch<'a>,
         only_flush: Option<u64>,
         visit: &mut dyn Visitor,
     ) -> Result<()> {
-        let Search { reader, catalog, selection, .. } = *self;
-        let mut playback = Playback::before(reader, catalog, stretch, selection.database)?;
+        let Search { reader, selection, .. } = *self;
+        let mut playback = self.play_before(stretch)?;
         let mut events = EventReader::default();
         let mut pending = PendingDeletions::default();
         reader.read_entries(stretch, "replaying", &mut |_, payload| {
@@ -503,6 +522,7 @@ impl Search<'_> {
                         if event.undo.is_some_and(|undo| undo.id == id) && selection.contains(event.key) =>
                     {
                         is_in_run = true;
+                        self.needed.add(event.key);
                         self.marks.add(event).map_err(scratch_error)?;
                     }
                     Event::Commit(_) if is_in_run => {
@@ -521,8 +541,8 @@ impl Search<'_> {
     }
 
     /// Each transaction of an undo has a commit of its own, so the states around it differ by nothing else.
-    fn visit_transactions(&self, id: u64, stretch: &Stretch<'_>, visit: &mut dyn Visitor) -> Result<()> {
-        let mut playback = Playback::before(self.reader, self.catalog, stretch, self.selection.database)?;
+    fn visit_transactions(&self, id: u64, stretch: &Stretch<'a>, visit: &mut dyn Visitor) -> Result<()> {
+        let mut playback = self.play_before(stretch)?;
         let mut events = EventReader::default();
         let mut keys = BTreeSet::new();
         let mut elements: BTreeMap<Vec<u8>, Vec<Blob>> = BTreeMap::new();

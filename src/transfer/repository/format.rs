@@ -3,19 +3,23 @@
 //! Segments and parts are compressed with LZ4. A hash is 64 bits of BLAKE3. It detects damage, not forgery.
 
 use super::objects::{MAX_OBJECT_BYTES, damaged};
-use crate::api::SlotSet;
+use crate::api::{JsonBytes, SlotSet};
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
+use crate::store::keys::{self, OwnedRange};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fmt;
 
 pub(super) const MARKER_PATH: &str = "repository.json";
 const MANIFEST_NAME: &str = "manifest.json";
 /// The version of this layout. Rows and entries have versions of their own.
-pub(super) const FORMAT: u32 = 6;
+pub(super) const FORMAT: u32 = 7;
 const HANDOVER_SUFFIX: &str = ".handover";
+/// A manifest has this much of the last row of each part. That keeps it small enough for a base of over 1 TB.
+const MAX_BOUND_LEN: usize = 96;
 
 /// Says which layout a repository has.
 #[derive(Debug, Serialize, Deserialize)]
@@ -134,16 +138,48 @@ pub(super) struct Base {
     pub session: u32,
 }
 
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+/// Consecutive chunks of the rows of a base, which are sorted.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Part {
     pub size: u64,
     pub hash: u64,
+    /// The size without compression.
+    pub row_bytes: u64,
+    /// The start of its last row. No row of this part has a later start, and none of the next part an earlier one.
+    pub last: JsonBytes,
+}
+
+/// The parts of a base that can have some rows.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct PartChoice {
+    pub numbers: BTreeSet<usize>,
+    /// The rows take at least about this many bytes.
+    pub row_bytes: u64,
 }
 
 impl Base {
     pub fn size(&self) -> u64 {
         self.parts.iter().map(|part| part.size).sum()
     }
+
+    /// Returns the parts that can have rows of `ranges`.
+    pub fn choose_parts(&self, ranges: &[OwnedRange]) -> PartChoice {
+        let mut choice = PartChoice::default();
+        for (from, to) in ranges {
+            let first = self.parts.partition_point(|part| *part.last.0 < *bound(from));
+            let last = self.parts.partition_point(|part| part.last.0 < *to);
+            let end = self.parts.len().min(last + 1);
+            choice.numbers.extend(first..end);
+            // The parts at both ends may consist of other rows.
+            let inner = self.parts.get(first + 1..last).unwrap_or_default();
+            choice.row_bytes += inner.iter().map(|part| part.row_bytes).sum::<u64>();
+        }
+        choice
+    }
+}
+
+fn bound(row: &[u8]) -> &[u8] {
+    &row[..row.len().min(MAX_BOUND_LEN)]
 }
 
 /// What the name of a segment says.
@@ -236,18 +272,27 @@ impl Segment {
 }
 
 impl Part {
-    pub fn encode(path: &str, chunk: &[u8]) -> (Part, Bytes) {
-        let object = compress(chunk);
-        (Part { size: object.len() as u64, hash: hash(path, &object) }, object)
+    /// Returns the object for `chunks`. `last_row` is `None` for the last part.
+    pub fn encode(path: &str, chunks: &[Blob], last_row: Option<&[u8]>) -> (Part, Bytes) {
+        let rows = codec::encode(&chunks).expect("postcard can represent chunks");
+        let object = compress(&rows);
+        let part = Part {
+            size: object.len() as u64,
+            hash: hash(path, &object),
+            row_bytes: rows.len() as u64,
+            last: JsonBytes(bound(last_row.unwrap_or(keys::END)).to_vec()),
+        };
+        (part, object)
     }
 
     pub fn verify(&self, path: &str, object: &[u8]) -> Result<()> {
         if hash(path, object) == self.hash { Ok(()) } else { Err(altered(path)) }
     }
 
-    pub fn decode(&self, path: &str, object: &[u8]) -> Result<Vec<u8>> {
+    pub fn decode(&self, path: &str, object: &[u8]) -> Result<Vec<Blob>> {
         self.verify(path, object)?;
-        decompress(object).ok_or_else(|| altered(path))
+        let chunks = decompress(object).and_then(|bytes| codec::decode(&bytes.into()).ok());
+        chunks.ok_or_else(|| altered(path))
     }
 }
 
@@ -288,4 +333,35 @@ fn decompress(object: &[u8]) -> Option<Vec<u8>> {
 
 fn altered(path: &str) -> Error {
     damaged(path, "is truncated or altered")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    /// Rows that often differ only after the bytes that a manifest has.
+    fn row() -> impl Strategy<Value = Vec<u8>> {
+        let few = || prop::collection::vec(0u8..3, 0..3);
+        let padding = prop::sample::select(vec![0, MAX_BOUND_LEN - 2]);
+        (few(), padding, few()).prop_map(|(start, padding, end)| [start, vec![1; padding], end].concat())
+    }
+
+    proptest! {
+        #[test]
+        fn every_part_with_a_row_of_a_range_is_chosen(
+            rows in prop::collection::btree_set(row(), 1..30),
+            from in row(),
+            to in row(),
+        ) {
+            let rows = Vec::from_iter(rows);
+            let parts = rows.chunks(3).map(|rows| Part::encode("", &[], rows.last().map(Vec::as_slice)).0);
+            let base = Base { parts: parts.collect(), ..Base::default() };
+            let choice = base.choose_parts(&[(from.clone(), to.clone())]);
+            for (position, row) in rows.iter().enumerate() {
+                let is_wanted = from <= *row && *row < to;
+                prop_assert!(!is_wanted || choice.numbers.contains(&(position / 3)));
+            }
+        }
+    }
 }

@@ -1,4 +1,4 @@
-//! Each change of one key. The rows of elements do not name their key, so its database is replayed.
+//! Each change of one key. The rows of elements do not name their key, so the key is replayed.
 
 use super::playback::Playback;
 use super::window::{Owners, Reader, Stretch, Subject};
@@ -7,6 +7,8 @@ use crate::api::{SlotSet, SlotSpan};
 use crate::error::Result;
 use crate::kv::dump::describe::describe_change;
 use crate::kv::dump::events::{Effect, Event};
+use crate::kv::dump::replay::DatabaseRows;
+use crate::store::keys;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -75,12 +77,13 @@ pub fn read(
         })?;
     }
 
+    let rows = DatabaseRows::of_keys(split_database(key).0, vec![keys::record_range(key)]);
     let mut revisions: Vec<Revision> = by_version.into_values().collect();
     for stretch in &stretches {
         let own: Vec<_> = revisions.iter_mut().filter(|revision| revision.group == stretch.group()).collect();
         let Some((first, last)) = own.first().zip(own.last()) else { continue };
         let stretch = Stretch { chain: stretch.chain, after: first.after, last: last.index };
-        let mut playback = Playback::before(reader, &catalog, &stretch, split_database(key).0)?;
+        let mut playback = Playback::before(reader.chain_reader(&catalog), &stretch, &rows)?;
         let mut own = own.into_iter().peekable();
         reader.read_entries(&stretch, "replaying", &mut |index, payload| {
             let Some(revision) = own.next_if(|revision| revision.index == index) else {

@@ -1,45 +1,34 @@
-//! Replays one database of a group, and pauses at chosen entries.
+//! Replays one database of a group, or some of its keys, and pauses at chosen entries.
 
 use super::catalog::{Catalog, Chain};
-use super::route::{ChainReader, Sink, scratch_error};
-use super::window::{Reader, Stretch, is_same_log};
+use super::route::{ChainReader, Footprint, Sink, scratch_error};
+use super::window::{Stretch, is_same_log};
 use crate::error::Result;
 use crate::kv::Snapshot;
-use crate::kv::dump::replay::{DatabaseRows, Replay};
-use std::path::Path;
+use crate::kv::dump::replay::{DatabaseRows, Missing, Replay};
+use crate::store::keys::OwnedRange;
 
 /// Its snapshots must not outlive it.
 pub(super) struct Playback<'a> {
     reader: ChainReader<'a>,
-    scratch: &'a Path,
     database: u8,
     /// The entries that have yet to be applied.
     rest: Stretch<'a>,
     replay: Replay,
-    /// The replay that has met a link to another database. Snapshots may still read it.
-    _superseded: Option<Replay>,
+    /// The replays that have turned out to lack rows. Snapshots may still read them.
+    superseded: Vec<Replay>,
 }
 
 impl<'a> Playback<'a> {
-    /// Returns the state before `stretch`.
+    /// Returns the state of at least these `rows` before `stretch`.
     pub fn before(
-        reader: Reader<'a>,
-        catalog: &'a Catalog,
-        stretch: &Stretch<'a>,
-        database: u8,
-    ) -> Result<Playback<'a>> {
-        Playback::start(reader.chain_reader(catalog), reader.scratch, stretch, database)
-    }
-
-    fn start(
         reader: ChainReader<'a>,
-        scratch: &'a Path,
         stretch: &Stretch<'a>,
-        database: u8,
+        rows: &DatabaseRows,
     ) -> Result<Playback<'a>> {
         reader.read(&newest_chain(reader.catalog, stretch), stretch.after, || {
-            let replay = Replay::of_database(scratch, DatabaseRows::new(database))?;
-            Ok(Playback { reader, scratch, database, rest: *stretch, replay, _superseded: None })
+            let replay = Replay::of_database(reader.scratch, rows.clone())?;
+            Ok(Playback { reader, database: rows.database(), rest: *stretch, replay, superseded: Vec::new() })
         })
     }
 
@@ -49,9 +38,14 @@ impl<'a> Playback<'a> {
 
     /// Applies the next entry.
     pub fn apply(&mut self, payload: &[u8]) -> Result<()> {
-        if self.replay.lacks_sources(payload)? {
-            let replay = self.replay_with_sources()?;
-            self._superseded = Some(std::mem::replace(&mut self.replay, replay));
+        while let Some(missing) = self.replay.prepare(payload)? {
+            let wider = match missing {
+                Missing::OtherKeys => {
+                    Playback::before(self.reader, &self.rest, &DatabaseRows::new(self.database))?.replay
+                }
+                Missing::Sources => self.replay_with_sources()?,
+            };
+            self.superseded.push(std::mem::replace(&mut self.replay, wider));
         }
         self.rest.after += 1;
         self.replay.apply(payload).map_err(scratch_error)
@@ -80,7 +74,7 @@ impl<'a> Playback<'a> {
                 entries.iter().rev().try_for_each(|payload| rows.add_sources(payload))
             },
         )?;
-        self.reader.read(&chain, self.rest.after, || Replay::of_database(self.scratch, rows.clone()))
+        self.reader.read(&chain, self.rest.after, || Replay::of_database(self.reader.scratch, rows.clone()))
     }
 }
 
@@ -90,6 +84,14 @@ impl Sink for Playback<'_> {
     fn begin(&mut self, base_index: u64) {
         self.rest.after = base_index;
         self.rest.chain = newest_chain(self.reader.catalog, &self.rest);
+    }
+
+    fn next_ranges(&mut self) -> Vec<OwnedRange> {
+        self.replay.next_ranges()
+    }
+
+    fn footprint(&self) -> Footprint {
+        self.replay.footprint()
     }
 
     fn load(&mut self, chunk: &[u8]) -> Result<()> {
@@ -108,13 +110,12 @@ fn newest_chain<'a>(catalog: &'a Catalog, stretch: &Stretch<'a>) -> Chain<'a> {
     catalog.chains().into_iter().rfind(leads_to_it).unwrap_or(stretch.chain)
 }
 
-/// Returns the rows of `database` after the entry `last` of `chain`.
-pub(super) fn replay_database(
+/// Returns the state of at least these `rows` after the entry `last` of `chain`.
+pub(super) fn replay_rows(
     reader: ChainReader<'_>,
-    scratch: &Path,
     chain: &Chain<'_>,
     last: u64,
-    database: u8,
+    rows: &DatabaseRows,
 ) -> Result<Replay> {
-    Ok(Playback::start(reader, scratch, &Stretch { chain: *chain, after: last, last }, database)?.replay)
+    Ok(Playback::before(reader, &Stretch { chain: *chain, after: last, last }, rows)?.replay)
 }

@@ -2,9 +2,9 @@
 //! like the snapshot of a backup. Nothing is written to the cluster before every object has been verified.
 
 use super::catalog::{Catalog, Cut};
-use super::playback::replay_database;
+use super::playback::replay_rows;
 use super::route::{ChainReader, Check, Route, scratch_error};
-use super::window::Reader;
+use super::window::{Reader, Selection};
 use crate::access::Databases;
 use crate::api::slots::{database_slots, slot};
 use crate::encoding::text::format_time;
@@ -18,17 +18,14 @@ use crate::transfer::destination::Contents;
 use crate::transfer::restore::{BackupReader, Outline, RestoreOptions, Sink};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::path::Path;
 
 /// The state of some slots at one time.
 pub struct Moment<'a> {
     reader: ChainReader<'a>,
-    /// Where the groups are replayed.
-    scratch: &'a Path,
     /// The time up to which every group is complete, in Unix milliseconds.
     time: u64,
-    /// The only database to replay.
-    database: Option<u8>,
+    /// The only keys to replay.
+    selection: Option<Selection>,
     routes: Vec<Route<'a>>,
     /// The result of the first route, if that is the last one that was replayed.
     replay: Option<Replay>,
@@ -47,7 +44,7 @@ impl<'a> Moment<'a> {
         options: &RestoreOptions<'_>,
     ) -> Result<Moment<'a>> {
         let wanted = options.slots();
-        let Reader { objects, scratch, progress, report, .. } = reader;
+        let Reader { objects, scratch, report, .. } = reader;
         for warning in catalog.warnings(time, &wanted) {
             report(&format!("warning: {warning}"));
         }
@@ -57,12 +54,15 @@ impl<'a> Moment<'a> {
             objects.keep_downloads(scratch);
         }
         let routes = cuts.into_iter().map(|cut| Route::find(objects, cut, time));
+        let database =
+            options.database.filter(|only| options.numbering.databases() == Databases::only(*only));
+        let select =
+            |database| Selection { database, prefix: options.prefix.to_vec(), is_exact: options.is_exact };
         Ok(Moment {
-            reader: ChainReader { objects, catalog, progress, report },
-            scratch,
+            reader: reader.chain_reader(catalog),
             time: complete_until,
             routes: routes.collect::<Result<_>>().map_err(add_advice)?,
-            database: options.database.filter(|only| options.numbering.databases() == Databases::only(*only)),
+            selection: database.map(select),
             replay: None,
         })
     }
@@ -70,12 +70,14 @@ impl<'a> Moment<'a> {
     /// Returns the state that the first route leads to.
     fn snapshot(&mut self) -> Result<Snapshot> {
         let route = &self.routes[0];
-        let replay = match (self.replay.take(), self.database) {
+        let replay = match (self.replay.take(), &self.selection) {
             (Some(replay), _) => Ok(replay),
-            (None, Some(database)) => {
-                replay_database(self.reader, self.scratch, &route.cut.chain, route.last, database)
+            (None, Some(selection)) => {
+                replay_rows(self.reader, &route.cut.chain, route.last, &selection.rows())
             }
-            (None, None) => self.reader.read(&route.cut.chain, route.last, || Replay::new(self.scratch)),
+            (None, None) => {
+                self.reader.read(&route.cut.chain, route.last, || Replay::new(self.reader.scratch))
+            }
         };
         self.replay.insert(replay.map_err(add_advice)?).snapshot().map_err(scratch_error)
     }
@@ -179,7 +181,7 @@ impl BackupReader for Moment<'_> {
 
     fn check(&mut self) -> Result<()> {
         for route in self.routes.iter().skip(usize::from(self.replay.is_some())) {
-            self.reader.read(&route.cut.chain, route.last, || Ok(Check)).map_err(add_advice)?;
+            self.reader.read(&route.cut.chain, route.last, || Ok(Check::default())).map_err(add_advice)?;
         }
         Ok(())
     }

@@ -7,15 +7,18 @@ use super::objects::Objects;
 use super::route::{ChainReader, last_before};
 use super::{archiver, recent};
 use crate::access::DatabaseId;
-use crate::api::slots::split_database;
+use crate::api::slots::{split_database, stored_key};
 use crate::api::{SlotSet, find_database};
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::events::{Event, EventReader, generations};
+use crate::kv::dump::replay::DatabaseRows;
+use crate::store::keys;
+use crate::transfer::volume::{FREE_MARGIN, reserve_of_workers};
 use indicatif::ProgressBar;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
@@ -25,6 +28,8 @@ const SETTLING_MS: u64 = 5000;
 const SETTLING_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How much history is shown unless a start is given.
 const DEFAULT_LENGTH_MS: u64 = 3_600_000;
+/// If a window has changed more keys, all that are selected are replayed.
+const MAX_NAMED_KEYS: usize = 1000;
 
 /// Some keys of a database.
 #[derive(Debug, Clone)]
@@ -41,6 +46,50 @@ impl Selection {
         let (database, name) = split_database(stored_key);
         database == self.database
             && if self.is_exact { name == self.prefix } else { name.starts_with(&self.prefix) }
+    }
+
+    /// Returns the rows that a replay of these keys needs.
+    pub(super) fn rows(&self) -> DatabaseRows {
+        let start = stored_key(self.database, &self.prefix);
+        if self.is_exact {
+            DatabaseRows::of_keys(self.database, vec![keys::record_range(&start)])
+        } else if self.prefix.is_empty() {
+            DatabaseRows::new(self.database)
+        } else {
+            DatabaseRows::of_keys(self.database, vec![keys::records_with_prefix(&start)])
+        }
+    }
+}
+
+/// Collects the selected keys that an undo has to look at, as long as they are few.
+#[derive(Debug, Default)]
+pub(super) struct NeededKeys {
+    keys: BTreeSet<Vec<u8>>,
+    needs_all: bool,
+}
+
+impl NeededKeys {
+    pub fn add(&mut self, stored_key: &[u8]) {
+        if self.keys.len() < MAX_NAMED_KEYS {
+            self.keys.insert(stored_key.to_vec());
+        } else {
+            self.add_all();
+        }
+    }
+
+    /// Adds the keys of a flush, which does not name them.
+    pub fn add_all(&mut self) {
+        self.needs_all = true;
+    }
+
+    pub fn rows(&self, selection: &Selection) -> DatabaseRows {
+        if self.needs_all {
+            return selection.rows();
+        }
+        DatabaseRows::of_keys(
+            selection.database,
+            self.keys.iter().map(|key| keys::record_range(key)).collect(),
+        )
     }
 }
 
@@ -152,7 +201,13 @@ impl<'a> Reader<'a> {
     }
 
     pub(super) fn chain_reader(self, catalog: &'a Catalog) -> ChainReader<'a> {
-        ChainReader { objects: self.objects, catalog, progress: self.progress, report: self.report }
+        let Reader { objects, client, scratch, progress, report } = self;
+        let volume = client.zip(std::fs::metadata(scratch).ok());
+        let reserve = match volume.and_then(|(client, directory)| reserve_of_workers(client, &directory)) {
+            None | Some(0) => 0,
+            Some(reserve) => reserve.saturating_add(FREE_MARGIN),
+        };
+        ChainReader { objects, catalog, scratch, reserve, progress, report }
     }
 
     /// Reads the catalog. If `until` is recent, it first waits briefly until `slots` are archived up to then.

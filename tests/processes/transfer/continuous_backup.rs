@@ -5,6 +5,7 @@
 mod branches;
 mod flushes;
 mod history;
+mod narrow_reads;
 mod outages;
 mod proxy;
 mod undo;

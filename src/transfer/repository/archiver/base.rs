@@ -4,9 +4,11 @@ use super::uploads::Uploads;
 use super::{Archiver, LastBase, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
 use crate::api::{BackupView, SlotSet};
 use crate::backoff::Backoff;
+use crate::encoding::codec::Blob;
 use crate::encoding::text::{format_bytes, format_time};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::{self, ArchiveRequest};
+use crate::transfer::backup::{SNAPSHOT_LIFETIME, while_held};
 use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
 use crate::transfer::repository::format::{self, Base, Part, TimelineId};
 use crate::transfer::repository::log_reader;
@@ -16,6 +18,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 const ROWS_TIMEOUT: Duration = Duration::from_secs(30);
+/// A slow disk makes chunks small. They are combined, which keeps the manifest small.
+const MIN_PART_BYTES: usize = 4 << 20;
 /// A new base bounds the time of a replay. It is taken once the segments after the last are twice its size, and at least
 /// this large, or once that is this old.
 const MIN_CHAIN_BYTES: u64 = 1 << 30;
@@ -43,7 +47,10 @@ impl Archiver<'_> {
                 .collect();
             let open = || streams.iter().filter_map(|stream| Some((stream, (*stream.progress.lock())?)));
             let mut outcome = Ok(());
-            for (stream, progress) in open() {
+            // A base can take hours, and a group without one cannot be restored.
+            let mut by_need: Vec<_> = open().collect();
+            by_need.sort_by_key(|(_, progress)| progress.base.is_some());
+            for (stream, progress) in by_need {
                 let is_due = progress.base.is_none_or(|LastBase { time, size, version }| {
                     let is_set_back = (1..time.saturating_sub(MAX_CLOCK_STEP_MS)).contains(&progress.until);
                     // An idle group needs a base only so that its segments can expire.
@@ -103,7 +110,7 @@ impl Archiver<'_> {
             session: self.session.id,
         };
         let bytes_before = stream.progress.lock().map_or(0, |progress| progress.chain_bytes);
-        let copied = self.copy_rows(timeline, &snapshot, &mut base.parts);
+        let copied = while_held(client, &snapshot, || self.copy_rows(timeline, &snapshot, &mut base.parts));
         client.end_backup(&snapshot);
         let had_no_room = copied.as_ref().is_err_and(|error| error.code() == ErrorCode::DiskFull);
         stream.rejected_base_bytes.store(if had_no_room { base.size() } else { 0 }, Ordering::Relaxed);
@@ -139,36 +146,41 @@ impl Archiver<'_> {
     }
 
     fn copy_rows(&self, timeline: TimelineId, snapshot: &BackupView, parts: &mut Vec<Part>) -> Result<()> {
-        let Settings { client, progress, .. } = self.settings;
-        let bar = progress(&format!("base of group {}", timeline.group), snapshot.bytes);
-        // The leader keeps its snapshot for a minute.
-        let patience = || Backoff::up_to(RETRY_DELAY).within(ROWS_TIMEOUT / 2);
+        let bar = (self.settings.progress)(&format!("base of group {}", timeline.group), snapshot.bytes);
         std::thread::scope(|scope| {
             let mut uploads = Uploads::<Result<()>>::new(scope, self);
             let mut next = Some(Vec::new());
-            while let Some(after) = next {
-                if self.is_stopping() {
-                    return Err(Error::new(ErrorCode::Closed, "the archiver is stopping"));
+            while next.is_some() {
+                let mut chunks = Vec::new();
+                let mut bytes = 0;
+                while let Some(after) = next.take_if(|_| bytes < MIN_PART_BYTES) {
+                    let chunk = self.read_chunk(snapshot, after)?;
+                    next = replay::next_chunk(&chunk)?;
+                    bytes += chunk.len();
+                    chunks.push(Blob::from(chunk));
                 }
-                let request = log_reader::encode(&ArchiveRequest::ReadRows {
-                    backup: snapshot.id,
-                    after: after.into(),
-                });
-                let is_busy =
-                    |error: &Error| matches!(error.code(), ErrorCode::Repairing | ErrorCode::Overloaded);
-                let chunk = patience()
-                    .retry(is_busy, || client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT))?;
-                next = replay::next_chunk(&chunk)?;
                 let path = timeline.base_path(snapshot.index, self.session.id, Some(parts.len()));
-                let (part, object) = Part::encode(&path, &chunk);
+                let (part, object) = Part::encode(&path, &chunks, next.as_deref());
                 while let Some(result) = uploads.make_room() {
                     result?;
                 }
-                parts.push(part);
                 uploads.start(part.size, move || self.put(&path, &object));
-                bar.inc(chunk.len() as u64);
+                parts.push(part);
+                bar.inc(bytes as u64);
             }
             std::iter::from_fn(|| uploads.wait()).collect()
+        })
+    }
+
+    fn read_chunk(&self, snapshot: &BackupView, after: Vec<u8>) -> Result<Vec<u8>> {
+        let request =
+            log_reader::encode(&ArchiveRequest::ReadRows { backup: snapshot.id, after: after.into() });
+        let may_pass = |error: &Error| error.is_transient() && !self.is_stopping();
+        Backoff::up_to(RETRY_DELAY).retry_outages(SNAPSHOT_LIFETIME, may_pass, || {
+            if self.is_stopping() {
+                return Err(Error::new(ErrorCode::Closed, "the archiver is stopping"));
+            }
+            self.settings.client.archive_node(&snapshot.node, &request, ROWS_TIMEOUT)
         })
     }
 
