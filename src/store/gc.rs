@@ -4,14 +4,17 @@
 //! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to a
 //! [sorted run](super::runs), so that the sparse files can be deleted too.
 //!
+//! It also relocates the values of segments that the write buffer has left unsorted, because it had too few of them at a time.
+//!
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until the
 //! new copy is synced, and a file is deleted only after the updates that removed all references to it have been
 //! flushed.
 
 use super::record;
 use super::record::ValuePointer;
-use super::runs::{MAX_TRACKED_VALUES, MIN_SHARED_SIZE, RunWriter, SORT_BYTES, StoredValue};
+use super::runs::{MAX_SMALL_VALUE, MAX_TRACKED_VALUES, MIN_SHARED_SIZE, RunWriter, SORT_BYTES, StoredValue};
 use super::state::{State, WriteBatch, scan_kinds};
+use super::value_log::{GcScan, is_segment};
 use crate::error::{Error, ErrorCode, Result};
 use crate::system::scale_to_memory;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +33,15 @@ const MAX_BUFFERED_BYTES: usize = 8 << 20;
 const ROUNDS_PER_DATA_SET: u64 = 16;
 /// The minimum number of bytes that a round relocates.
 const MIN_ROUND_BYTES: u64 = 128 << 20;
+/// Segments are looked at for sorting whenever they have grown by 1/N of the live bytes.
+const UNSORTED_DIVISOR: u64 = 32;
+
+/// The values of one file that rows refer to.
+#[derive(Debug, Clone, Copy, Default)]
+struct LiveValues {
+    count: u64,
+    bytes: u64,
+}
 
 /// A value that has been copied to a new location, and whose row has yet to be updated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,17 +161,20 @@ pub fn collect(
         values.delete_unpinned(stopped);
         // Small values are stored inline, so even recently written files may contain nothing live.
         let total = files.values().sum::<u64>();
-        let (last_total, last_live) = values.last_gc_scan();
+        let last = values.last_gc_scan();
         // Assume that everything written since the last scan is garbage, but require some growth so that a scan
         // that found no garbage is not repeated immediately.
-        let scan_threshold = (last_live + allowed_garbage(last_live))
-            .clamp(last_total + last_total / 16, last_total + last_total / 4)
-            .max(last_total + garbage_allowance);
-        let should_scan = std::mem::take(&mut force_scan) || total > scan_threshold;
+        let scan_threshold = (last.live + allowed_garbage(last.live))
+            .clamp(last.total + last.total / 16, last.total + last.total / 4)
+            .max(last.total + garbage_allowance);
+        let sort_threshold = last.in_segments + garbage_allowance.max(last.live / UNSORTED_DIVISOR);
+        let should_scan = std::mem::take(&mut force_scan)
+            || total > scan_threshold
+            || size_of_segments(&files) > sort_threshold;
         if files.is_empty() || !should_scan {
             return Ok(reclaimed);
         }
-        let used = live_bytes_by_file(state, stopped)?;
+        let used = live_values_by_file(state, stopped)?;
         if stopped() {
             return Ok(reclaimed);
         }
@@ -173,22 +188,30 @@ pub fn collect(
             reclaimed = true;
         }
         // Shared values may have been counted more than once.
-        let live_in = |file: &u32| used.get(file).min(files.get(file)).copied().unwrap_or_default();
+        let live_in = |file: &u32| used.get(file).map_or(0, |values| values.bytes).min(files[file]);
         let total = files.values().sum::<u64>();
         let live = files.keys().map(live_in).sum::<u64>();
-        values.record_gc_scan(total, live);
-        if total <= live + allowed_garbage(live) {
-            return Ok(reclaimed);
+        values.record_gc_scan(GcScan { total, live, in_segments: size_of_segments(&files) });
+
+        // Choose the files that are worth copying, the most urgent first.
+        let mut candidates: Vec<u32> = files.keys().copied().collect();
+        if total > live + allowed_garbage(live) {
+            candidates.retain(|file| live_in(file) < files[file]);
+            candidates.sort_by_key(|file| live_in(file) * 1000 / files[file]);
+        } else {
+            let has_small_values = |file: &u32| used[file].bytes / used[file].count <= MAX_SMALL_VALUE as u64;
+            candidates.retain(|file| is_segment(*file) && has_small_values(file));
+            let unsorted = candidates.iter().map(live_in).sum::<u64>();
+            if low_disk_space || unsorted < garbage_allowance.max(live / UNSORTED_DIVISOR) / 2 {
+                return Ok(reclaimed);
+            }
         }
-        let mut sparsest: Vec<(u64, u32)> =
-            files.iter().map(|(file, length)| (live_in(file) * 1000 / length.max(&1), *file)).collect();
-        sparsest.sort_unstable();
         // Space is freed only at the end of a round, so a large round must not take much of the remaining space.
         let round_bytes = (live / ROUNDS_PER_DATA_SET).min(copy_budget / 4).max(MIN_ROUND_BYTES);
         let mut bytes = 0;
         let mut chosen = BTreeSet::new();
-        for (live_per_mille, file) in sparsest {
-            if live_per_mille >= 1000 || bytes >= round_bytes || bytes + live_in(&file) > copy_budget {
+        for file in candidates {
+            if bytes >= round_bytes || bytes + live_in(&file) > copy_budget {
                 break;
             }
             bytes += live_in(&file);
@@ -204,23 +227,30 @@ pub fn collect(
     }
 }
 
-/// Counts the bytes that rows reference in each file.
-fn live_bytes_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, u64>> {
-    let mut live_bytes = BTreeMap::new();
+/// Adds up the sizes of those `files` that are segments.
+fn size_of_segments(files: &BTreeMap<u32, u64>) -> u64 {
+    files.iter().filter(|(file, _)| is_segment(**file)).map(|(_, size)| size).sum()
+}
+
+/// Counts the values that rows reference in each file.
+fn live_values_by_file(state: &dyn State, stopped: &dyn Fn() -> bool) -> Result<BTreeMap<u32, LiveValues>> {
+    let mut by_file = BTreeMap::<u32, LiveValues>::new();
     let mut seen = BTreeSet::new();
     // One view must cover all kinds of rows: a pointer can be copied to a row that the scan has already passed.
     scan_kinds(&*state.view()?, |kind| kind.holds_value, &[], &mut |_, value| {
         if let Some((pointer, _, length)) = record::decode_pointer(value)
             && !seen.contains(&pointer)
         {
-            *live_bytes.entry(pointer.file).or_default() += length as u64;
+            let values = by_file.entry(pointer.file).or_default();
+            values.count += 1;
+            values.bytes += length as u64;
             if length >= MIN_SHARED_SIZE && seen.len() < MAX_TRACKED_VALUES {
                 seen.insert(pointer);
             }
         }
         if stopped() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     })?;
-    Ok(live_bytes)
+    Ok(by_file)
 }
 
 /// Relocates the live values in `files`, until that has written `budget` bytes. Returns how many it has written.

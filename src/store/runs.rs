@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 /// The bytes that are sorted in memory at a time, on a machine with enough of it.
 pub(super) const SORT_BYTES: usize = 32 << 20;
+/// Larger values are read fast enough in any order.
+pub(super) const MAX_SMALL_VALUE: usize = 32 << 10;
 /// `COPY` makes rows share a value. A shared value of at least this size is written once for all rows. A smaller one is
 /// written once for the rows that are sorted together.
 pub(super) const MIN_SHARED_SIZE: usize = 4 << 10;

@@ -74,7 +74,16 @@ struct Files {
     /// See [`ValueLog::mark_referenced`].
     referenced: BTreeSet<u32>,
     /// See [`ValueLog::last_gc_scan`].
-    last_gc_scan: (u64, u64),
+    last_gc_scan: GcScan,
+}
+
+/// The files that remain after a scan of garbage collection. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct GcScan {
+    pub total: u64,
+    pub live: u64,
+    /// The part of `total` that is in segments.
+    pub in_segments: u64,
 }
 
 /// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch can be
@@ -355,14 +364,12 @@ impl ValueLog {
             .collect()
     }
 
-    /// Returns the (total, live) bytes found by the last GC scan.
-    pub(super) fn last_gc_scan(&self) -> (u64, u64) {
+    pub(super) fn last_gc_scan(&self) -> GcScan {
         self.files.lock().last_gc_scan
     }
 
-    /// Records the total and live bytes of the files that remain after a GC scan.
-    pub(super) fn record_gc_scan(&self, total: u64, live: u64) {
-        self.files.lock().last_gc_scan = (total, live);
+    pub(super) fn record_gc_scan(&self, scan: GcScan) {
+        self.files.lock().last_gc_scan = scan;
     }
 
     /// The number of new generations that have been committed since startup.

@@ -13,7 +13,7 @@
 
 use crate::error::Result;
 use crate::store::record::{self, ValuePointer};
-use crate::store::runs::{RunWriter, SORT_BYTES, StoredValue};
+use crate::store::runs::{MAX_SMALL_VALUE, RunWriter, SORT_BYTES, StoredValue};
 use crate::store::state::WriteBatch;
 use crate::store::value_log::{ValueLog, ValueLogWriter, is_segment};
 use crate::system::scale_to_memory;
@@ -37,7 +37,7 @@ impl Default for RunLimits {
     fn default() -> RunLimits {
         let min_bytes = 4 << 20;
         let max_bytes = scale_to_memory(SORTS_PER_RUN * SORT_BYTES).max(2 * min_bytes);
-        RunLimits { max_small_value: 32 << 10, min_bytes, max_bytes }
+        RunLimits { max_small_value: MAX_SMALL_VALUE, min_bytes, max_bytes }
     }
 }
 

@@ -178,6 +178,36 @@ fn drain_writes_values_in_key_order_and_frees_their_segments() {
 }
 
 #[test]
+fn garbage_collection_sorts_what_the_drains_have_left() {
+    let mut replica = Replica::open(&disk());
+    let never = RunLimits { min_bytes: usize::MAX, ..RUNS };
+    let floor = replica.log.data_after(replica.log.last_index());
+    replica.memtable = Memtable::with_runs(replica.index.clone(), 1 << 20, drop, never, floor);
+    let mut keys: Vec<String> = (0..15).map(|number| format!("{:02}", number * 7 % 15)).collect();
+    for key in &keys {
+        // Values of 20 KB leave next to no garbage in their segments.
+        let contents = replica.log_value(&value_of(key).repeat(100));
+        replica.memtable.write_owned(put(key, contents)).unwrap();
+    }
+    replica.release_log();
+    let options = GcOptions {
+        first_segment: replica.log.first_segment(),
+        install_count: 0,
+        garbage_allowance: 200_000,
+        force_scan: false,
+        low_disk_space: false,
+        copy_budget: u64::MAX,
+    };
+    let state = &*replica.memtable;
+    let mut relocate = |moved: Vec<_>| state.write(&crate::store::gc::relocation_batch(state, &moved)?);
+    collect(state, options, &mut relocate, &|| false).unwrap();
+
+    keys.sort();
+    assert!(keys.iter().all(|key| !is_segment(replica.pointer(key).file)));
+    assert!(keys.is_sorted_by_key(|key| replica.pointer(key)));
+}
+
+#[test]
 fn values_that_are_not_copied_keep_their_segment() {
     for reason in ["too few", "too large", "no room", "corrupt", "stalled"] {
         let mut replica = Replica::in_new_segment();
