@@ -79,7 +79,9 @@ impl Room {
         // The claim has then taken at most half of what would be spare without it.
         let fits = bytes <= self.spare_bytes;
         if claim.is_present {
-            fits || bytes <= self.guaranteed_bytes || claim.after >= self.pinned_after
+            // Ending a claim after a snapshot frees nothing, until writes need the space and the snapshot gives way too.
+            let is_pinned = claim.after >= self.pinned_after && self.spare_bytes > 0;
+            fits || bytes <= self.guaranteed_bytes || is_pinned
         } else {
             fits && bytes <= MIN_BYTES_FOR_A_COPY.max(self.data_bytes.saturating_mul(MAX_LOG_TO_DATA_RATIO))
         }
@@ -117,7 +119,8 @@ mod tests {
             (Room { limits: ClaimLimits { entries: 89, ..ample.limits }, ..ample }, 60),
             (full, u64::MAX),
             (Room { guaranteed_bytes: 1 << 20, ..full }, 60),
-            (Room { pinned_after: 5, ..full }, 60),
+            (Room { pinned_after: 5, spare_bytes: 1, ..ample }, 60),
+            (Room { pinned_after: 5, ..full }, u64::MAX),
         ] {
             assert_eq!(room.kept_after(&log, &claims), expected, "{room:?}");
         }

@@ -27,6 +27,9 @@ pub(super) const PEER_IDLE_MS: u64 = 2 * ACTIVE_MS;
 pub const CHUNK_RETRY_MS: u64 = 60_000;
 /// An unused view is released after this time, when its reader has given up.
 const OFFER_IDLE_MS: u64 = CHUNK_RETRY_MS;
+/// A view that nobody has begun to fetch is released after this time. Its member may have no room, and the view holds up
+/// garbage collection.
+const UNCLAIMED_OFFER_MS: u64 = 2 * PEER_IDLE_MS;
 
 /// Identifies a snapshot. Raft's message carries this instead of the rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,7 +84,7 @@ pub struct Fetch<B> {
     pub builder: B,
 }
 
-/// Tracks when each offered snapshot, and each peer that was sent one, was last active.
+/// Tracks when each offered snapshot, and the wait for each peer that was sent one, expires.
 #[derive(Debug, Default)]
 pub struct Offers {
     held: BTreeMap<u64, u64>,
@@ -93,7 +96,7 @@ pub struct Offers {
 impl Offers {
     /// Records that the snapshot `name` is held.
     pub fn hold(&mut self, name: SnapshotName, now: u64) {
-        self.held.insert(name.id, now);
+        self.held.insert(name.id, now + UNCLAIMED_OFFER_MS);
         self.indexes.insert(name.id, name.index);
     }
 
@@ -104,31 +107,30 @@ impl Offers {
 
     /// Records that a snapshot message was sent to `peer`.
     pub fn sent(&mut self, peer: u64, now: u64) {
-        self.sent.insert(peer, now);
+        self.sent.insert(peer, now + PEER_IDLE_MS);
     }
 
     /// Records a request for snapshot `id`. This also starts the tracking of a backup.
     pub fn used(&mut self, id: u64, now: u64) {
-        self.held.insert(id, now);
+        self.held.insert(id, now + OFFER_IDLE_MS);
     }
 
     /// Records that `peer` says that it is fetching snapshot `id`, from this member or from another.
     pub fn is_being_fetched(&mut self, id: u64, peer: u64, now: u64) {
-        for last in [self.held.get_mut(&id), self.sent.get_mut(&peer)].into_iter().flatten() {
-            *last = now;
-        }
+        self.held.entry(id).and_modify(|end| *end = now + OFFER_IDLE_MS);
+        self.sent.entry(peer).and_modify(|end| *end = now + PEER_IDLE_MS);
     }
 
     /// Removes and returns the ids of idle snapshots.
     pub fn expire_held(&mut self, now: u64) -> Vec<u64> {
-        let expired = expire(&mut self.held, now, OFFER_IDLE_MS);
+        let expired = expire(&mut self.held, now);
         self.indexes.retain(|id, _| !expired.contains(id));
         expired
     }
 
     /// Removes and returns the peers whose transfer has timed out.
     pub fn expire_sent(&mut self, now: u64) -> Vec<u64> {
-        expire(&mut self.sent, now, PEER_IDLE_MS)
+        expire(&mut self.sent, now)
     }
 
     /// Removes and returns the ids of all snapshots.
@@ -138,8 +140,8 @@ impl Offers {
     }
 }
 
-fn expire(map: &mut BTreeMap<u64, u64>, now: u64, idle: u64) -> Vec<u64> {
-    map.extract_if(.., |_, last| now.saturating_sub(*last) > idle).map(|(key, _)| key).collect()
+fn expire(map: &mut BTreeMap<u64, u64>, now: u64) -> Vec<u64> {
+    map.extract_if(.., |_, end| now > *end).map(|(key, _)| key).collect()
 }
 
 /// A decoded chunk.
@@ -291,7 +293,7 @@ mod tests {
         offers.sent(2, 0);
         offers.is_being_fetched(7, 2, PEER_IDLE_MS);
         assert_eq!(
-            (offers.expire_held(OFFER_IDLE_MS + 1), offers.expire_sent(PEER_IDLE_MS + 1)),
+            (offers.expire_held(UNCLAIMED_OFFER_MS + 1), offers.expire_sent(PEER_IDLE_MS + 1)),
             (vec![8], vec![])
         );
         let at = OFFER_IDLE_MS + PEER_IDLE_MS + 1;

@@ -1,5 +1,6 @@
 //! Durability, corruption and disk space.
 
+mod absent_member;
 mod cold_reads;
 mod crash_durability;
 mod data_corruption;

@@ -11,7 +11,7 @@ fn segments(node: &Node) -> (PathBuf, bool) {
     (files.pop().expect("a segment"), has_spare)
 }
 
-fn bytes_read(node: &Node) -> u64 {
+pub fn bytes_read(node: &Node) -> u64 {
     let counters = std::fs::read_to_string(format!("/proc/{}/io", node.pid())).unwrap();
     counters.lines().find_map(|line| line.strip_prefix("rchar: ")?.parse().ok()).expect("rchar")
 }

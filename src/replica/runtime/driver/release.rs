@@ -35,14 +35,14 @@ pub(super) struct Release {
 enum Stage {
     /// No history has been retained since the last release.
     Released,
-    /// History is being retained, or it has expired but its segments may not have been deleted yet.
+    /// History is being retained, or it has expired but its segments may not have been deleted yet, or a shortage has just ended.
     Retained,
     /// The log is being flushed and truncated.
     Trimming,
     /// Value-log GC is retiring the segments.
     Collecting,
     /// The retired segments are being deleted or recycled. This starts once the published snapshot is replaced,
-    /// which happens on every tick.
+    /// which happens on every tick, and once any other snapshot that pins them has given way.
     Deleting,
     /// Space is still short after the release, and another one would not help.
     Spent,
@@ -79,9 +79,12 @@ where
             self.release.last_retained = self.ticks;
         }
         self.release.stage = match self.release.stage {
+            Stage::Spent if is_short => return Ok(false),
+            // The same writes may soon outrun garbage collection again, and should then wait for it too.
             Stage::Spent => {
-                self.release.stage = if is_short { Stage::Spent } else { Stage::Released };
-                return Ok(false);
+                self.release.last_retained = self.ticks;
+                self.release.stage = Stage::Retained;
+                return Ok(can_truncate(free));
             }
             Stage::Released if !self.member.holds_history() => return Ok(false),
             Stage::Retained if self.ticks - self.release.last_retained > EXPIRED_HISTORY_TICKS => {
@@ -106,7 +109,7 @@ where
                 Stage::Collecting
             }
             Stage::Collecting if !is_collecting => Stage::Deleting,
-            Stage::Deleting if !is_deleting => {
+            Stage::Deleting if !is_deleting && !self.member.state().value_log().has_retired_files() => {
                 self.member.state().value_log().remove_recycled();
                 Stage::Spent
             }
