@@ -169,6 +169,13 @@ pub fn critical_domains(live: Vec<&Location>, voters: usize) -> Vec<String> {
 
 /// Describes the progress of a snapshot, such as `1.00 GiB of 4.00 GiB, at 50.00 MiB/s; about 61 seconds left`.
 pub fn describe_copy(copied: &SnapshotProgress) -> String {
+    if copied.bytes >= copied.total_bytes {
+        return format!(
+            "{} so far, at {}/s",
+            format_bytes(copied.bytes),
+            format_bytes(copied.bytes_per_second)
+        );
+    }
     let amount = format!("{} of {}", format_bytes(copied.bytes), format_bytes(copied.total_bytes));
     let Some(seconds) = copied.remaining_seconds() else { return amount };
     let rate = format_bytes(copied.bytes_per_second);

@@ -217,9 +217,11 @@ pub struct SnapshotProgress {
 }
 
 impl SnapshotProgress {
-    /// Estimates the seconds that remain. Returns `None` until the rate is known.
+    /// Estimates the seconds that remain. Returns `None` until the rate is known, and once the snapshot has turned out to be
+    /// larger than expected.
     pub fn remaining_seconds(&self) -> Option<u64> {
-        self.total_bytes.saturating_sub(self.bytes).checked_div(self.bytes_per_second)
+        let bytes = self.total_bytes.checked_sub(self.bytes).filter(|bytes| *bytes > 0)?;
+        bytes.checked_div(self.bytes_per_second)
     }
 }
 

@@ -808,7 +808,7 @@ fn shortage_note(worker: &WorkerStatus, report: &WorkerReport, data: &str, missi
         };
         let data = text::shell_quote(data);
         note += &format!(
-            "  or give up its old copy: stop it, run `find {data} -mindepth 1 -delete` there, and {start}\n"
+            "  or, while its group has a leader, give up its old copy: stop it, run `find {data} -mindepth 1 -delete` there, and {start}\n"
         );
     }
     note

@@ -29,12 +29,14 @@ pub(super) struct SnapshotSpace {
 }
 
 impl SnapshotSpace {
-    /// Returns how many bytes the snapshot `name` takes at least.
+    /// Returns how many free bytes the snapshot `name` needs. That includes a margin, because a copy that just fails to fit
+    /// has wasted hours.
     fn needed_for(&self, name: SnapshotName, has_old_state: bool) -> u64 {
         let shrunk = self.estimated_bytes.saturating_sub(name.bytes);
-        let measured = (self.received_bytes + self.received_bytes / 8).saturating_sub(shrunk);
+        let measured = self.received_bytes.saturating_sub(shrunk);
         // The estimate may be too high. An empty member has nothing that it could give up, so it tries once in any case.
-        if has_old_state { measured.max(name.bytes) } else { measured }
+        let bytes = if has_old_state { measured.max(name.bytes) } else { measured };
+        bytes.saturating_add(bytes / 8)
     }
 }
 

@@ -421,7 +421,7 @@ fn copy_waits_until_it_fits_beside_the_old_one() {
     group.isolated.clear();
     (0..10).for_each(|_| group.commit(0));
     assert_eq!(group.fetch_count, copies);
-    assert_eq!(group.members[&3].snapshot_shortage(group.now), Some(5 << 18));
+    assert_eq!(group.members[&3].snapshot_shortage(group.now), Some(13 << 17));
     group.members.get_mut(&3).unwrap().set_disk_admission(disk_with(4 << 20));
     group.ticks_until(|group| group.has_caught_up(3));
     assert_eq!(group.members[&3].snapshot_shortage(group.now), None);

@@ -205,10 +205,7 @@ where
             if let Err(error) = &built {
                 log::warn!("cannot receive snapshot {id:016x}: {error}");
             }
-            let mut built = built.ok();
-            if cancelled.load(Ordering::Relaxed) {
-                built = None;
-            }
+            let built = built.ok();
             if built.is_none() {
                 *inbox.shared.transfer.lock() = None;
             }

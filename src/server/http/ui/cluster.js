@@ -105,7 +105,7 @@ function workerRole({alive, report, absence}) {
   if (snapshot && !snapshot.done) {
     const total = Math.max(snapshot.total_bytes, snapshot.bytes, 1);
     const done = `copying, ${Math.floor(100 * snapshot.bytes / total)}%`, rate = snapshot.bytes_per_second;
-    return rate ? `${done} at ${formatSize(rate)}/s, ${formatSeconds(Math.ceil((total - snapshot.bytes) / rate))} left` : done;
+    return rate && total > snapshot.bytes ? `${done} at ${formatSize(rate)}/s, ${formatSeconds(Math.ceil((total - snapshot.bytes) / rate))} left` : done;
   }
   if (report.snapshot_shortage_bytes) return `needs ${formatSize(report.snapshot_shortage_bytes)} more disk space for a new copy`;
   return report.role || 'member';
