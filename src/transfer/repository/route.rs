@@ -188,8 +188,10 @@ impl ChainReader<'_> {
         if sink.footprint() == Footprint::Nothing || bytes.saturating_add(self.reserve) <= free {
             return Ok(());
         }
-        let amount =
-            if bytes > 0 { format!("at least {}", format_bytes(bytes)) } else { "more room".to_owned() };
+        let amount = match bytes {
+            0 => "more room".to_owned(),
+            _ => format!("at least {}, and possibly {},", format_bytes(bytes), format_bytes(3 * bytes)),
+        };
         let mut detail = format!(
             "replaying group {} needs {amount} in {}, which has {} free",
             chain.timeline.group,
@@ -250,6 +252,7 @@ impl ChainReader<'_> {
 pub(super) fn scratch_error(error: Error) -> Error {
     match error.code() {
         ErrorCode::Corrupt | ErrorCode::IncompatibleDataDir => error,
-        _ => Error::new(ErrorCode::Io, error.detail()).hint("set TMPDIR to a directory with more free space"),
+        _ => Error::new(ErrorCode::Io, error.detail())
+            .hint("set TMPDIR to a directory with room for three times the data"),
     }
 }
