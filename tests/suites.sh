@@ -77,6 +77,9 @@ suite huge-collections anyone 'Run huge transactions, and commands on collection
     CATSTORE_TEST_MEMBERS="${MEMBERS:-10000000}" rust_test processes huge_collections:: hash_value_of_100_mib --test-threads 1'
 suite overwrite anyone 'Check disk use while OVERWRITE_GIB=10 of data is overwritten five times' '
     rust_test torture overwrite::'
+suite larger-than-memory root 'Repair, verify, back up, move and restore 4 GB on servers with 512 MiB and slow disks' '
+    use_binary
+    python3 -m tests.machines.larger_than_memory'
 suite upgrade anyone 'Test rolling upgrades to the next version, and from the last release or FROM_REV' '
     scripts/test-upgrade ${FROM_REV:-}'
 suite dist root 'Run `make dist`, start its archives in a minimal Debian root, and install its package' '
