@@ -298,7 +298,7 @@ pub trait Generations: Send {
     ///
     /// After an error, either generation may be live at the next startup. Nothing may be written until then.
     fn replace(&mut self, rows: &WriteBatch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
-        self.live().value_log().mark_referenced(rows);
+        self.live().value_log().mark_referenced(&rows.changes);
         let mut builder = self.begin()?;
         builder.write(rows)?;
         builder.finish()?;

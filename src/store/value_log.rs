@@ -16,7 +16,6 @@
 use super::disk::{Disk, DiskFile, disk_error};
 use super::fs_util;
 use super::record::{self, ValuePointer};
-use super::state::WriteBatch;
 use crate::error::{Error, ErrorCode, Result};
 use parking_lot::{Mutex, RwLock};
 use std::borrow::Cow;
@@ -321,11 +320,11 @@ impl ValueLog {
         length > self.max_inline_size
     }
 
-    /// Records that the pointers in `batch` are about to reach the index. From now on, their segments can be deleted only
+    /// Records that the pointers in these `changes` of rows are about to reach the index. From now on, their segments can be deleted only
     /// after a scan of it.
-    pub fn mark_referenced(&self, batch: &WriteBatch) {
+    pub fn mark_referenced(&self, changes: &[(Vec<u8>, Option<Vec<u8>>)]) {
         let mut previous = None;
-        for (row, contents) in &batch.changes {
+        for (row, contents) in changes {
             let Some((pointer, ..)) =
                 contents.as_ref().and_then(|contents| record::row_pointer(row, contents))
             else {
@@ -667,7 +666,7 @@ mod tests {
         }
         let counters = [entry.index.to_le_bytes(), entry.term.to_le_bytes()].concat();
         rows.put(keys::COUNTERS_ROW.to_vec(), counters);
-        state.value_log().mark_referenced(&rows);
+        state.value_log().mark_referenced(&rows.changes);
         state.write(&rows)
     }
 

@@ -1,6 +1,6 @@
 //! Describes how a key differs between two snapshots, in a few short lines. The work does not depend on the size of the value.
 
-use super::replay::items;
+use super::items;
 use super::state::element;
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::encoding::text::{escape, format_bytes, format_time, pluralize};

@@ -1,7 +1,7 @@
 //! What log entries say about keys, without a replay. The rows that a migration copies or purges have no events, and neither
 //! do staging keys.
 
-use super::replay::items;
+use super::items;
 use crate::api::KeyType;
 use crate::encoding::codec::Blob;
 use crate::error::Result;

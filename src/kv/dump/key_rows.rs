@@ -5,7 +5,7 @@
 //! log, an ID can be followed only if it is new. Otherwise some of its rows have been ignored, and the replay has to be repeated
 //! with the whole database.
 
-use super::replay::items;
+use super::items;
 use crate::api::SlotSet;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::decode_slots;

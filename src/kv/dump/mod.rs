@@ -12,9 +12,12 @@ pub mod marks;
 pub mod replay;
 pub mod state;
 
+use super::model::entry::{self, EntryItem};
 use super::types::items::Element;
 use crate::api::{Item, KeyType};
 use crate::encoding::codec::Blob;
+use crate::error::Result;
+use crate::replica::parse_payload;
 use serde::{Deserialize, Serialize};
 
 /// What is known about a key before its value has been read.
@@ -58,4 +61,9 @@ impl Fragment {
             Fragment::Items(items) => items.iter().map(|Element(item)| item.size()).sum(),
         }
     }
+}
+
+/// Decodes the payload of a log entry.
+fn items(payload: &[u8]) -> Result<impl Iterator<Item = Result<EntryItem<'_>>>> {
+    Ok(entry::items(if payload.is_empty() { payload } else { parse_payload(payload, entry::FORMAT)?.1 }))
 }

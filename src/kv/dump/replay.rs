@@ -3,25 +3,34 @@
 //! Entries carry effects, so a replay runs no commands. The last entry of each batch or long transaction holds the counters,
 //! and with them the time. A replay may stop after any such entry.
 
+use super::items;
 use super::key_rows::KeyRows;
 use crate::api::SlotSet;
 use crate::api::slots::{SlotTable, database_of_slot, database_slots, split_database};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv::eval::{Keyspace, Snapshot, decode_slots, initial_rows, linked_record};
-use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
+use crate::kv::model::entry::{EntryItem, Instruction, Mutation};
 use crate::kv::model::{ControlState, Counters, delta};
 use crate::kv::txn::{Config, Published};
 use crate::kv::types::archive::HoldCommand;
+use crate::replica::StateMachine as _;
 use crate::replica::raft::snapshot;
-use crate::replica::{StateMachine as _, parse_payload};
-use crate::store::keys::{self, OwnedRange, RowKind, RowRange, SlotSource};
+use crate::store::keys::{self, RowKind, RowRange, SlotSource};
 use crate::store::scratch::ScratchState;
 use crate::store::state::{View, WriteBatch};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
+
+/// The rows of a base with `from <= row < to`.
+pub type BaseRange = (Vec<u8>, Vec<u8>);
+
+/// Returns the range of a whole base.
+pub fn all_rows() -> BaseRange {
+    to_owned(keys::ALL)
+}
 
 /// A request of an archiver.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,10 +64,6 @@ pub struct EntrySummary {
     pub handover: Option<(u64, SlotSet)>,
     /// Whether it changes keys, libraries or slots, as opposed to the bookkeeping of the group.
     pub has_changes: bool,
-}
-
-pub(super) fn items(payload: &[u8]) -> Result<impl Iterator<Item = Result<EntryItem<'_>>>> {
-    Ok(entry::items(if payload.is_empty() { payload } else { parse_payload(payload, entry::FORMAT)?.1 }))
 }
 
 /// # Errors
@@ -139,8 +144,15 @@ impl DatabaseRows {
         DatabaseRows { database, sources: Vec::new(), keys: None }
     }
 
-    /// Like [`DatabaseRows::new`], for the keys whose records are in these ranges, which must not overlap.
-    pub fn of_keys(database: u8, records: Vec<OwnedRange>) -> DatabaseRows {
+    /// Like [`DatabaseRows::new`], for these stored keys.
+    pub fn of_keys<'a>(database: u8, stored_keys: impl IntoIterator<Item = &'a [u8]>) -> DatabaseRows {
+        let records = stored_keys.into_iter().map(keys::record_range).collect();
+        DatabaseRows { keys: Some(KeyRows::new(records)), ..DatabaseRows::new(database) }
+    }
+
+    /// Like [`DatabaseRows::new`], for the keys whose stored form starts with `prefix`.
+    pub fn with_prefix(database: u8, prefix: &[u8]) -> DatabaseRows {
+        let records = vec![keys::records_with_prefix(prefix)];
         DatabaseRows { keys: Some(KeyRows::new(records)), ..DatabaseRows::new(database) }
     }
 
@@ -149,9 +161,9 @@ impl DatabaseRows {
     }
 
     /// Returns where the base has the rows that are known so far.
-    fn first_ranges(&mut self) -> Vec<OwnedRange> {
+    fn first_ranges(&mut self) -> Vec<BaseRange> {
         if !self.sources.is_empty() {
-            return vec![to_owned(keys::ALL)];
+            return vec![all_rows()];
         }
         let is_sorted_by_database =
             |kind: &RowKind| kind.slot == SlotSource::RowKey || kind.range == keys::RECORDS;
@@ -211,7 +223,7 @@ impl DatabaseRows {
     }
 }
 
-fn to_owned((from, to): RowRange) -> OwnedRange {
+fn to_owned((from, to): RowRange) -> BaseRange {
     (from.to_vec(), to.to_vec())
 }
 
@@ -227,7 +239,7 @@ pub struct Replay {
     before: Option<Arc<dyn View>>,
     only: Option<DatabaseRows>,
     /// The ranges that have yet to be loaded from the base, apart from those that `only` is finding.
-    unread: Vec<OwnedRange>,
+    unread: Vec<BaseRange>,
     /// What [`Replay::peek`] publishes, apart from the counters and the floors.
     published: Published,
 }
@@ -239,7 +251,7 @@ impl Replay {
         rows.write(initial_rows(&SlotTable::default())?)?;
         let published =
             Published { slots: Arc::new(SlotTable::with_single_owner(0)), ..Published::default() };
-        Ok(Replay { rows, before: None, only: None, unread: vec![to_owned(keys::ALL)], published })
+        Ok(Replay { rows, before: None, only: None, unread: vec![all_rows()], published })
     }
 
     /// Like [`Replay::new`], but ignores all other rows.
@@ -253,7 +265,7 @@ impl Replay {
     }
 
     /// Returns the ranges of the base that have to be [loaded](Replay::load) next. The base is complete once there are none.
-    pub fn next_ranges(&mut self) -> Vec<OwnedRange> {
+    pub fn next_ranges(&mut self) -> Vec<BaseRange> {
         let mut ranges = std::mem::take(&mut self.unread);
         if let Some(keys) = self.only.as_mut().and_then(|only| only.keys.as_mut()) {
             ranges.extend(keys.take_unread());

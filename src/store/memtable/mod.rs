@@ -170,7 +170,7 @@ impl Memtable {
         // The run is durable before any row points to it, so a crash leaves at most a file without rows.
         let mut batch = immutable.to_batch();
         let run = own_values.and_then(|own_values| self.write_run(own_values, &mut batch));
-        self.value_log().mark_referenced(&batch);
+        self.value_log().mark_referenced(&batch.changes);
         // On error the table stays in the published layers, where readers still find its rows.
         let written = self.state.write_owned(batch).and_then(|()| self.publish_base(layers, replaced_base));
         // Garbage collection reads the published layers. Before they point to the run, it would take the run for garbage.
@@ -305,7 +305,7 @@ impl State for Memtable {
         own_values.add(&batch, self.value_log());
         own_values.rotate();
         drop(own_values);
-        self.value_log().mark_referenced(&batch);
+        self.value_log().mark_referenced(&batch.changes);
         self.state.write_large(batch)?;
         self.publish_base(layers, &mut replaced_base)
     }

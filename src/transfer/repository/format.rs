@@ -6,7 +6,7 @@ use super::objects::{MAX_OBJECT_BYTES, damaged};
 use crate::api::{JsonBytes, SlotSet};
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::keys::{self, OwnedRange};
+use crate::kv::dump::replay::{BaseRange, all_rows};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -163,7 +163,7 @@ impl Base {
     }
 
     /// Returns the parts that can have rows of `ranges`.
-    pub fn choose_parts(&self, ranges: &[OwnedRange]) -> PartChoice {
+    pub fn choose_parts(&self, ranges: &[BaseRange]) -> PartChoice {
         let mut choice = PartChoice::default();
         for (from, to) in ranges {
             let first = self.parts.partition_point(|part| *part.last.0 < *bound(from));
@@ -280,7 +280,7 @@ impl Part {
             size: object.len() as u64,
             hash: hash(path, &object),
             row_bytes: rows.len() as u64,
-            last: JsonBytes(bound(last_row.unwrap_or(keys::END)).to_vec()),
+            last: JsonBytes(bound(last_row.unwrap_or(&all_rows().1)).to_vec()),
         };
         (part, object)
     }

@@ -8,7 +8,6 @@ use crate::error::Result;
 use crate::kv::dump::describe::describe_change;
 use crate::kv::dump::events::{Effect, Event};
 use crate::kv::dump::replay::DatabaseRows;
-use crate::store::keys;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -77,7 +76,7 @@ pub fn read(
         })?;
     }
 
-    let rows = DatabaseRows::of_keys(split_database(key).0, vec![keys::record_range(key)]);
+    let rows = DatabaseRows::of_keys(split_database(key).0, [key]);
     let mut revisions: Vec<Revision> = by_version.into_values().collect();
     for stretch in &stretches {
         let own: Vec<_> = revisions.iter_mut().filter(|revision| revision.group == stretch.group()).collect();

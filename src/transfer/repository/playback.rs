@@ -5,8 +5,7 @@ use super::route::{ChainReader, Footprint, Sink, scratch_error};
 use super::window::{Stretch, is_same_log};
 use crate::error::Result;
 use crate::kv::Snapshot;
-use crate::kv::dump::replay::{DatabaseRows, Missing, Replay};
-use crate::store::keys::OwnedRange;
+use crate::kv::dump::replay::{BaseRange, DatabaseRows, Missing, Replay};
 
 /// Its snapshots must not outlive it.
 pub(super) struct Playback<'a> {
@@ -86,7 +85,7 @@ impl Sink for Playback<'_> {
         self.rest.chain = newest_chain(self.reader.catalog, &self.rest);
     }
 
-    fn next_ranges(&mut self) -> Vec<OwnedRange> {
+    fn next_ranges(&mut self) -> Vec<BaseRange> {
         self.replay.next_ranges()
     }
 

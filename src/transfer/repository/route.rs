@@ -5,8 +5,7 @@ use super::format::{PartChoice, newer_format};
 use super::objects::Objects;
 use crate::encoding::text::{format_bytes, format_time};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{Replay, summarize};
-use crate::store::keys::{self, OwnedRange};
+use crate::kv::dump::replay::{BaseRange, Replay, all_rows, summarize};
 use crate::transfer::volume::free_bytes;
 use crate::version::NEWEST_VERSION;
 use indicatif::ProgressBar;
@@ -64,7 +63,7 @@ pub(super) trait Sink {
     fn begin(&mut self, _base_index: u64) {}
 
     /// Returns the rows of the base that it needs next. It is asked again after their chunks, until it needs none.
-    fn next_ranges(&mut self) -> Vec<OwnedRange>;
+    fn next_ranges(&mut self) -> Vec<BaseRange>;
 
     /// Returns the share of the group that it writes to temporary files.
     fn footprint(&self) -> Footprint;
@@ -77,7 +76,7 @@ pub(super) trait Sink {
 impl Sink for Replay {
     const VERB: &str = "replaying";
 
-    fn next_ranges(&mut self) -> Vec<OwnedRange> {
+    fn next_ranges(&mut self) -> Vec<BaseRange> {
         Replay::next_ranges(self)
     }
 
@@ -103,9 +102,9 @@ pub(super) struct Check {
 impl Sink for Check {
     const VERB: &str = "checking";
 
-    fn next_ranges(&mut self) -> Vec<OwnedRange> {
+    fn next_ranges(&mut self) -> Vec<BaseRange> {
         let has_begun = std::mem::replace(&mut self.has_begun, true);
-        if has_begun { Vec::new() } else { vec![(Vec::new(), keys::END.to_vec())] }
+        if has_begun { Vec::new() } else { vec![all_rows()] }
     }
 
     fn footprint(&self) -> Footprint {

@@ -15,7 +15,6 @@ use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::events::{Event, EventReader, generations};
 use crate::kv::dump::replay::DatabaseRows;
-use crate::store::keys;
 use crate::transfer::volume::{FREE_MARGIN, reserve_of_workers};
 use indicatif::ProgressBar;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,11 +51,11 @@ impl Selection {
     pub(super) fn rows(&self) -> DatabaseRows {
         let start = stored_key(self.database, &self.prefix);
         if self.is_exact {
-            DatabaseRows::of_keys(self.database, vec![keys::record_range(&start)])
+            DatabaseRows::of_keys(self.database, [start.as_slice()])
         } else if self.prefix.is_empty() {
             DatabaseRows::new(self.database)
         } else {
-            DatabaseRows::of_keys(self.database, vec![keys::records_with_prefix(&start)])
+            DatabaseRows::with_prefix(self.database, &start)
         }
     }
 }
@@ -86,10 +85,7 @@ impl NeededKeys {
         if self.needs_all {
             return selection.rows();
         }
-        DatabaseRows::of_keys(
-            selection.database,
-            self.keys.iter().map(|key| keys::record_range(key)).collect(),
-        )
+        DatabaseRows::of_keys(selection.database, self.keys.iter().map(Vec::as_slice))
     }
 }
 
