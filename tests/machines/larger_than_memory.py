@@ -145,9 +145,10 @@ class Suite:
         for port, machine in zip(ports, machines):
             peers = ",".join(map(str, ports))
             command = [BINARY, "server", port, "--data", cluster.directory / str(port), "--peers", peers]
+            # The change of leader takes a majority away for about three seconds.
+            command += ["--command-timeout", "10s"]
             cluster.spawn(port, machine.around(command)).machine = machine
         self.servers = [cluster.await_ready(server) for server in cluster.servers]
-        # This one is never stopped, so a client's error cannot be a lost connection.
         cluster.entry = self.followers()[0]
         self.run("settings", "--rebalance", "off")
         self.run("database", "set", DATABASE, "--name", "big", "--max-size", "none")
@@ -224,20 +225,25 @@ class Suite:
             status = self.run("status")
             assert "left" in status, status
             self.change_leader(leader)
+            print(f"the leader changed after {report(lost)['snapshot']['bytes'] / KEYS / VALUE_BYTES:.0%} of the copy")
             wait_until("all is copied", lambda: has_copied(2**64), STEP_TIMEOUT)
             self.await_healthy(lost)
         generations = os.listdir(self.cluster.directory / str(lost.port) / "worker/state")
         assert generations == ["000002"], generations
 
     def change_leader(self, leader):
-        """The new server cannot vote yet, so the group needs both others. A short pause makes them elect a leader."""
-        for _ in range(10):
-            leader.send_signal(signal.SIGSTOP)
-            time.sleep(1.5)
-            leader.send_signal(signal.SIGCONT)
-            time.sleep(1)
-            if self.leader() is not leader:
+        """The new server cannot vote yet, so the follower needs the leader's vote, and gets it only once the leader has stepped
+        down. For that, the follower pauses. Either of the two may win the election."""
+        follower = self.cluster.entry
+        self.writers.port.value = leader.port
+        time.sleep(1)
+        for _ in range(20):
+            follower.send_signal(signal.SIGSTOP)
+            wait_until("the leader steps down", lambda: report(leader)["role"] != "leader")
+            follower.send_signal(signal.SIGCONT)
+            if self.cluster.await_leader([leader, follower]) is follower:
                 return
+            time.sleep(1)
         raise AssertionError("the leader did not change")
 
     def take_base(self):
