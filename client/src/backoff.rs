@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 
 /// The first delay is the longest delay divided by two to this power.
 const DOUBLINGS: u32 = 4;
+/// How many separate outages [`Backoff::retry_outages`] accepts.
+const MAX_OUTAGES: u32 = 5;
 
 /// An exponential backoff with jitter. As an iterator, it yields the delays until its deadline.
 ///
@@ -61,27 +63,30 @@ impl Backoff {
     }
 
     /// Like [`Backoff::retry`], but gives up only after failures that have lasted for `patience`. An attempt that takes longer
-    /// than that has made progress, so its failure begins a new outage.
+    /// than that has found the other side available, so its failure begins a new outage. The number of outages is limited too,
+    /// because such an attempt may fail at the same point each time.
     ///
     /// # Errors
     ///
-    /// The first error that is not transient, or the last error of an outage that is too long.
+    /// The first error that is not transient, or the last error once an outage is too long or there are too many.
     pub fn retry_outages<T>(
         mut self,
         patience: Duration,
         is_transient: impl Fn(&Error) -> bool,
         mut attempt: impl FnMut() -> Result<T>,
     ) -> Result<T> {
+        let mut outages = 0;
         loop {
             let started = Instant::now();
             let error = match attempt() {
                 Err(error) if is_transient(&error) => error,
                 result => return result,
             };
-            if self.deadline.is_none() || started.elapsed() > patience {
+            if outages == 0 || started.elapsed() > patience {
+                outages += 1;
                 self = self.within(patience);
             }
-            if !self.sleep() {
+            if outages > MAX_OUTAGES || !self.sleep() {
                 return Err(error);
             }
         }
@@ -132,6 +137,20 @@ mod tests {
         let delays: Vec<Duration> = Backoff::up_to(SECOND).take(40).collect();
         assert!(delays[0] <= SECOND / 16 && (SECOND / 2..=SECOND).contains(&delays[39]), "{delays:?}");
         assert_eq!(Backoff::up_to(SECOND).within(Duration::ZERO).next(), None);
+    }
+
+    #[test]
+    fn attempt_that_always_fails_late_is_not_repeated_for_ever() {
+        let patience = Duration::from_millis(20);
+        let mut attempts = 0;
+        let result: Result<()> =
+            Backoff::up_to(Duration::ZERO).retry_outages(patience, Error::is_transient, || {
+                attempts += 1;
+                assert!(attempts <= MAX_OUTAGES + 1);
+                std::thread::sleep(2 * patience);
+                Err(Error::new(ErrorCode::NoQuorum, ""))
+            });
+        assert!(result.is_err());
     }
 
     #[test]
