@@ -22,6 +22,11 @@ const BODY_STEP: usize = 16 << 10;
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
     fn tcp(&mut self) -> &mut TcpStream;
+
+    /// Returns whether the stream holds input that it has taken from the TCP connection already.
+    fn has_buffered_input(&self) -> bool {
+        false
+    }
 }
 
 impl Duplex for TcpStream {
@@ -33,6 +38,10 @@ impl Duplex for TcpStream {
 impl Duplex for TlsStream<TcpStream> {
     fn tcp(&mut self) -> &mut TcpStream {
         self.get_mut().0
+    }
+
+    fn has_buffered_input(&self) -> bool {
+        !self.get_ref().1.wants_read()
     }
 }
 
@@ -62,7 +71,11 @@ impl Socket {
         self.stream.tcp()
     }
 
+    /// Is ready if a read may return input, or the end of the input.
     pub fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        if self.stream.has_buffered_input() {
+            return Poll::Ready(());
+        }
         self.stream.tcp().poll_read_ready(context).map(drop)
     }
 

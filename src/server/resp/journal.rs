@@ -67,6 +67,11 @@ impl Journal {
         self.arguments.append(arguments);
     }
 
+    /// Returns the number of commands that have not been recorded.
+    pub fn unrecorded(&self) -> usize {
+        self.lines.len() - self.recorded
+    }
+
     /// Records the next `execution.count` commands.
     pub fn record(&mut self, session: &Session, execution: Execution<'_>, failures: &Failures) {
         let activity = &session.node.activity;
@@ -127,7 +132,7 @@ impl Journal {
 
     /// Records all remaining commands as having failed with `error` after `duration`.
     pub fn record_failure(&mut self, session: &Session, duration: Duration, error: &CommandError) {
-        if let count @ 1.. = self.lines.len() - self.recorded {
+        if let count @ 1.. = self.unrecorded() {
             let failures: Vec<_> = (0..count).map(|index| (index, error.clone())).collect();
             self.record(
                 session,

@@ -15,7 +15,6 @@ use crate::node::Node;
 use crate::router::Download;
 use crate::server::socket::Socket;
 use bytes::{BufMut as _, BytesMut};
-use futures_util::FutureExt as _;
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
@@ -327,6 +326,12 @@ impl Transport {
         )
     }
 
+    /// Returns whether [`Transport::has_input`] would complete at once.
+    pub(super) fn has_input_now(&mut self) -> impl Future<Output = bool> {
+        // The task's own waker is registered next anyway. Another one would have to be replaced.
+        poll_fn(|context| Poll::Ready(self.end_of_input || self.socket.poll_readable(context).is_ready()))
+    }
+
     /// Completes if the client disconnects. Input that arrives in the meantime is buffered.
     pub(super) async fn disconnected(&mut self) {
         while !self.end_of_input {
@@ -413,20 +418,36 @@ impl Transport {
             }
             let buffer = &mut self.parser.buffer;
             buffer.reserve(if buffer.is_empty() { IDLE_READ_BYTES } else { UNCHARGED_BYTES });
-            let mut limited = buffer.limit(max_read.try_into().unwrap_or(usize::MAX));
-            let count = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
-            self.traffic += count;
-            self.node.metrics.redis_input_bytes.fetch_add(count as u64, Relaxed);
-            self.end_of_input = count == 0;
-            Poll::Ready(Ok(true))
+            self.poll_read(context, max_read).map_ok(|()| true)
         })
     }
 
-    /// Reads the input that has already arrived.
-    pub(super) fn read_now(&mut self) {
-        self.parser.buffer.reserve(UNCHARGED_BYTES);
-        // An error is reported by the next write.
-        let _ = self.socket.read_buf(&mut self.parser.buffer).now_or_never();
+    /// Reads up to `max_read` bytes into the spare capacity of the input buffer.
+    fn poll_read(&mut self, context: &mut Context<'_>, max_read: u64) -> Poll<io::Result<()>> {
+        let mut limited = (&mut self.parser.buffer).limit(max_read.try_into().unwrap_or(usize::MAX));
+        let count = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
+        self.traffic += count;
+        self.node.metrics.redis_input_bytes.fetch_add(count as u64, Relaxed);
+        self.end_of_input = count == 0;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Reads up to [`UNCHARGED_BYTES`] of the input that has already arrived, and returns whether there was any.
+    pub(super) fn read_now(&mut self) -> bool {
+        let buffer = &mut self.parser.buffer;
+        if buffer.len() == buffer.capacity() {
+            buffer.reserve(UNCHARGED_BYTES);
+        }
+        // Whoever waits for the socket next registers a waker.
+        match self.poll_read(&mut Context::from_waker(Waker::noop()), UNCHARGED_BYTES as u64) {
+            Poll::Ready(Ok(())) => !self.end_of_input,
+            Poll::Ready(Err(_)) => {
+                // The socket reports an error only once.
+                self.end_of_input = true;
+                false
+            }
+            Poll::Pending => false,
+        }
     }
 
     fn advance(&mut self, written: usize) -> io::Result<()> {

@@ -34,6 +34,29 @@ fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     assert!(used < 1920.0 * 0.7, "{used} fsyncs for 1920 writes: too little batching");
 }
 
+/// Returns the median number of log entries that a new connection needs for `commands`, which it sends in one packet.
+fn entries_for_pipeline(cluster: &Cluster, commands: &[&str]) -> u64 {
+    let last_index = || counter(&cluster.server.get("/metrics").text(), "catstore_raft_last_index") as u64;
+    let mut counts = Vec::new();
+    for _ in 0..5 {
+        let mut redis = Redis::connect(cluster.server.port).unwrap();
+        redis.pipeline(&["PING"]);
+        let before = last_index();
+        let replies = redis.pipeline(commands);
+        assert!(!replies.iter().any(|reply| matches!(reply, Value::Error(_))), "{replies:?}");
+        counts.push(last_index() - before);
+    }
+    counts.sort_unstable();
+    counts[counts.len() / 2]
+}
+
+#[test]
+fn requests_that_have_arrived_share_one_entry() {
+    let cluster = Cluster::start();
+    let set = format!("SET key {}", "x".repeat(100));
+    assert_eq!(entries_for_pipeline(&cluster, &[set.as_str(); 200]), 1);
+}
+
 #[test]
 fn transactions_and_messages_in_a_pipeline_share_fsyncs() {
     let cluster = Cluster::start();

@@ -227,6 +227,7 @@ impl Client {
                 }
                 // Requests that have already arrived are still answered.
                 _ = async { stop.as_mut().await.is_ok() } => {
+                    self.transport.parser.buffer.reserve(UNCHARGED_BYTES);
                     self.transport.read_now();
                     return self.process_input().await.map(|()| Exit::Close);
                 }
@@ -396,13 +397,24 @@ impl Client {
                     // Execute the pipeline if it is full, or if the reply must be omitted.
                     if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
                         self.execute_pipeline(mode == ReplyMode::On).await?;
+                        // The client can use these replies while the next pipeline commits. One that caches values
+                        // must get its invalidations first.
+                        if self.tracking.is_none() {
+                            self.transport.write_now().transpose()?;
+                        }
                     }
                     if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
                         tokio::task::yield_now().await;
                     }
                 }
-                // More input may arrive while waiting for the client to read the replies.
-                Ok(false) if !self.pipeline.is_empty() => self.execute_pipeline(true).await?,
+                // A commit is far slower than a read, so the requests that have arrived join the pipeline first.
+                Ok(false) if !self.pipeline.is_empty() => {
+                    let has_answered = self.requests - before > self.journal.unrecorded() as u64;
+                    let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
+                    if !may_read || !self.transport.read_now() {
+                        self.execute_pipeline(true).await?;
+                    }
+                }
                 Ok(false) => {
                     if self.burst.is_none() || !self.continue_burst() {
                         break;
@@ -422,6 +434,25 @@ impl Client {
             Box::pin(self.deliver_invalidations()).await?;
         }
         Ok(())
+    }
+
+    /// Returns whether [`Client::process_input`] may read more input. A client can keep it reading for ever, so this is
+    /// `false` whenever [`Client::run`] has something to do. `has_answered` says whether this call has written a reply.
+    fn may_read_on(&mut self, has_answered: bool) -> bool {
+        let Client { session, transport, .. } = self;
+        let has_pushes =
+            self.subscriber.is_some() || self.tracking.is_some() || self.listing.inbox.is_pending();
+        if transport.end_of_input || has_pushes && has_answered {
+            return false;
+        }
+        if session.node.is_stopping() || session.node.is_cut_off() {
+            return false;
+        }
+        if !session.connection.is_admitted() || session.check_token_unchanged().is_err() {
+            return false;
+        }
+        let bytes = transport.pending_request_bytes + transport.parser.buffer.len();
+        !self.pipeline.is_full(bytes) && !self.has_large_request() && self.transport.charge_input()
     }
 
     /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone. If

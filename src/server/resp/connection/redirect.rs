@@ -97,11 +97,9 @@ impl Client {
             return false;
         }
         // The last read may have filled the buffer exactly at the end of a request.
-        if self.burst.as_ref().is_some_and(|burst| burst.has_redirected) && self.session.caller.is_some() {
-            self.transport.read_now();
-            if !self.transport.parser.buffer.is_empty() {
-                return true;
-            }
+        let has_redirected = self.burst.as_ref().is_some_and(|burst| burst.has_redirected);
+        if has_redirected && self.session.caller.is_some() && self.transport.read_now() {
+            return true;
         }
         self.burst = None;
         false
