@@ -46,7 +46,7 @@ pub mod types;
 
 pub use eval::{
     Atomicity, Batch, Expected, Keyspace, Precondition, Publications, ReadBudget, ReadProgress, Request,
-    Response, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
+    Response, SharedSources, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
     read_until_cancelled, too_expensive_for_a_reader,
 };
 pub use model::entry::{Flush, FlushCause, UndoTag};

@@ -82,6 +82,9 @@ pub struct RequestClass {
     pub account: Option<Account>,
     /// The approximate size of the request in memory.
     pub bytes: usize,
+    /// The size that the request would have in addition if it shared no source among the calls of a script. This takes no
+    /// memory, but it suggests more work than the light lane allows.
+    pub repeated_bytes: usize,
     /// Whether the request needs a separate batch.
     pub exclusive: bool,
     /// Whether the request runs a client's code. Such requests are scheduled separately from the rest of their

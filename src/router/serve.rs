@@ -13,7 +13,7 @@ use super::{Router, leadership};
 use crate::access::Role;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Command, Keyspace, Request, RequestLimits, Transaction, TransactionLimits};
+use crate::kv::{Command, Keyspace, Request, RequestLimits, TransactionLimits};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::{Leader, Replica};
 use crate::rpc::{self, Method};
@@ -125,8 +125,7 @@ impl Router {
         let _pending = if request.as_blocking().is_some() {
             None
         } else {
-            let bytes = request.transactions.iter().map(Transaction::size).sum();
-            match reserve_waiting(request.caller.tenant(), bytes) {
+            match reserve_waiting(request.caller.tenant(), request.size()) {
                 Ok(memory) => Some(memory),
                 Err(error) => return AttemptResult::Failed(error),
             }

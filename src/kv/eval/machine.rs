@@ -139,13 +139,18 @@ impl StateMachine for Keyspace {
 
     fn classify(request: &Request) -> RequestClass {
         let mut commands = request.transactions.iter().flat_map(|transaction| &transaction.commands);
+        let runs_code =
+            commands.clone().any(|command| matches!(command, Command::Script(_) | Command::Function(_)));
+        let size = request.size();
+        let unshared_size =
+            if runs_code { request.transactions.iter().map(Transaction::size).sum() } else { size };
         RequestClass {
             tenant: request.caller.tenant(),
             account: request.payer().map(Account),
-            bytes: request.transactions.iter().map(Transaction::size).sum::<usize>()
-                + commands.clone().count() * size_of::<Command>(),
-            exclusive: commands.clone().any(Command::is_exclusive),
-            runs_code: commands.any(|command| matches!(command, Command::Script(_) | Command::Function(_))),
+            bytes: size + commands.clone().count() * size_of::<Command>(),
+            repeated_bytes: unshared_size - size,
+            exclusive: commands.any(Command::is_exclusive),
+            runs_code,
             internal: request.transactions.first().is_some_and(execute::is_internal),
         }
     }

@@ -15,6 +15,6 @@ mod waiters;
 pub use batch::{Batch, too_expensive_for_a_reader};
 pub use machine::{Keyspace, Snapshot, initial_rows};
 pub use read::{ReadBudget, ReadProgress, inspect, read, read_piece, read_until_cancelled};
-pub use request::{Atomicity, Expected, Precondition, Request, Transaction, Wait};
+pub use request::{Atomicity, Expected, Precondition, Request, SharedSources, Transaction, Wait};
 pub use response::{Publications, Response, Stop};
 pub(super) use rows::{decode_slots, linked_record};

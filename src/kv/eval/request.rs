@@ -4,7 +4,7 @@ use crate::access::Caller;
 use crate::api::slots::database_slot;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::{ControlState, Key, Reply, RequestLimits, check_value_size};
-use crate::kv::script::Script;
+use crate::kv::script::{Script, ScriptDigest};
 use crate::kv::txn::clients::receipts::ReceiptId;
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
@@ -21,6 +21,7 @@ pub struct Request {
     /// The client's permissions.
     pub caller: Caller,
     /// The transactions. The group may execute only a prefix; see [`super::response::Response`].
+    #[serde(serialize_with = "serialize_transactions", deserialize_with = "deserialize_transactions")]
     pub transactions: Vec<Transaction>,
     /// A soft limit on the total size of the replies, in bytes. Execution stops after the transaction that exceeds
     /// it.
@@ -77,6 +78,41 @@ impl Request {
     pub fn is_read_only(&self) -> bool {
         self.transactions.iter().all(Transaction::is_read_only)
     }
+
+    /// Returns the encoded size of the transactions in bytes.
+    pub fn size(&self) -> usize {
+        let mut sources = SharedSources::default();
+        self.transactions.iter().map(|transaction| sources.size_of(transaction)).sum()
+    }
+}
+
+/// The scripts that a sequence of transactions has called so far.
+///
+/// `EVALSHA` names a source of up to 256 KiB in a few bytes, and a pipeline may repeat it a thousand times. The calls share
+/// the source in memory and between nodes, so only the first one counts it.
+#[derive(Debug, Default)]
+pub struct SharedSources(BTreeSet<ScriptDigest>);
+
+impl SharedSources {
+    /// Adds the scripts of `transaction`, and returns the size of the sources that are new.
+    #[inline]
+    pub fn add(&mut self, transaction: &Transaction) -> usize {
+        transaction.scripts().filter(|script| self.insert(script)).map(Script::size).sum()
+    }
+
+    /// Adds the scripts of `transaction`, and returns its size without the sources that were known.
+    #[inline]
+    pub fn size_of(&mut self, transaction: &Transaction) -> usize {
+        if !transaction.has_script() {
+            return transaction.size();
+        }
+        transaction.size() - transaction.script_bytes() + self.add(transaction)
+    }
+
+    /// Returns whether `script` is new.
+    fn insert(&mut self, script: &Script) -> bool {
+        !self.0.contains(script.digest()) && self.0.insert(script.digest().clone())
+    }
 }
 
 /// Tells the leader to park a blocking command if no data is available. The command must be the only one in its
@@ -97,8 +133,8 @@ pub struct Transaction {
     pub id: Option<String>,
     /// The conditions that are checked before the first command runs.
     pub preconditions: Vec<Precondition>,
-    /// The commands, in order.
-    #[serde(serialize_with = "serialize_commands", deserialize_with = "deserialize_commands")]
+    /// The commands, in order. Only a [`Request`] restores the repeated sources that their encoding leaves out.
+    #[serde(serialize_with = "serialize_commands")]
     pub commands: SmallVec<[Command; 1]>,
     /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
@@ -118,32 +154,54 @@ pub(super) fn serialize_commands<S: Serializer>(
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
     let mut sent = BTreeSet::new();
-    serializer.collect_seq(commands.iter().map(|command| match command {
-        Command::Script(call)
-            if commands.len() > 1 && call.script().is_some_and(|script| !sent.insert(script.digest())) =>
+    serializer.collect_seq(commands.iter().map(|command| {
+        let mut command = Cow::Borrowed(command);
+        if commands.len() > 1 && command.script().is_some_and(|script| !sent.insert(script.digest().clone()))
         {
-            Cow::Owned(Command::Script(Box::new(call.without_source())))
+            remove_source(command.to_mut());
         }
-        command => Cow::Borrowed(command),
+        command
     }))
 }
 
-fn deserialize_commands<'de, D: Deserializer<'de>>(
-    deserializer: D,
-) -> Result<SmallVec<[Command; 1]>, D::Error> {
-    let mut commands = SmallVec::<[Command; 1]>::deserialize(deserializer)?;
-    let mut received = BTreeMap::new();
-    if let [_, _, ..] = commands[..] {
-        for command in &mut commands {
-            let Command::Script(call) = command else { continue };
-            let Some(own) = call.script() else { continue };
-            match received.get(own.digest()) {
-                Some(script) => call.restore_source(script),
-                None => drop(received.insert(own.digest().clone(), own.clone())),
+/// Serializes transactions without the sources that earlier ones have.
+fn serialize_transactions<S: Serializer>(
+    transactions: &[Transaction],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let mut sent = SharedSources::default();
+    serializer.collect_seq(transactions.iter().map(|transaction| {
+        let mut encoded = Cow::Borrowed(transaction);
+        for (index, command) in transaction.commands.iter().enumerate() {
+            if command.script().is_some_and(|script| !sent.insert(script)) {
+                remove_source(&mut encoded.to_mut().commands[index]);
             }
         }
+        encoded
+    }))
+}
+
+fn remove_source(command: &mut Command) {
+    if let Command::Script(call) = command {
+        call.remove_source();
     }
-    Ok(commands)
+}
+
+/// Deserializes transactions, and gives each call of a script the source of its first call.
+fn deserialize_transactions<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Vec<Transaction>, D::Error> {
+    let mut transactions = Vec::<Transaction>::deserialize(deserializer)?;
+    let mut received = BTreeMap::new();
+    for command in transactions.iter_mut().flat_map(|transaction| &mut transaction.commands) {
+        let Command::Script(call) = command else { continue };
+        let Some(own) = call.script() else { continue };
+        match received.get(own.digest()) {
+            Some(script) => call.restore_source(script),
+            None => drop(received.insert(own.digest().clone(), own.clone())),
+        }
+    }
+    Ok(transactions)
 }
 
 /// Whether a transaction may take effect in part.
@@ -271,8 +329,8 @@ impl Transaction {
         self.commands.iter().any(|command| matches!(command, Command::Script(_) | Command::Publish(_)))
     }
 
-    /// Returns the size of the sources that the transaction keeps alive. `EVALSHA` can name one in a few bytes.
-    pub fn script_bytes(&self) -> usize {
+    /// Returns the size of the distinct sources of its scripts.
+    fn script_bytes(&self) -> usize {
         let mut counted = BTreeSet::new();
         self.scripts()
             .filter(|script| self.commands.len() == 1 || counted.insert(script.digest()))

@@ -54,7 +54,7 @@ pub const SCRIPTS_DISABLED: CommandError = CommandError::new("ERR scripts are di
 /// The SHA-1 digest of a script, as lowercase hexadecimal digits.
 pub type ScriptDigest = String;
 
-/// The text of a script. It is sent with each command, so that any leader can run it.
+/// The text of a script. It is sent with each request that calls it, so that any leader can run it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script {
     digest: ScriptDigest,
@@ -211,16 +211,14 @@ impl ScriptCommand {
         }
     }
 
-    /// Returns a copy of this call without the text of its script.
-    pub(super) fn without_source(&self) -> ScriptCommand {
-        let mut call = self.clone();
-        if let Program::Script(script) = &mut call.program {
+    /// Removes the text of the script, which the receiver of this call knows already.
+    pub(super) fn remove_source(&mut self) {
+        if let Program::Script(script) = &mut self.program {
             script.source = Blob::default();
         }
-        call
     }
 
-    /// Reverses [`ScriptCommand::without_source`], given another call of the same script.
+    /// Reverses [`ScriptCommand::remove_source`], given another call of the same script.
     pub(super) fn restore_source(&mut self, script: &Script) {
         self.program = Program::Script(script.clone());
     }

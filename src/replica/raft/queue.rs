@@ -353,9 +353,10 @@ impl<M: StateMachine> FairQueue<M> {
 
     /// Queues a request, or rejects it with `Overloaded`.
     pub fn push(&mut self, queued: Queued<M::Request>, rejected: &mut Responses<M>) {
+        let is_small = queued.class.bytes + queued.class.repeated_bytes <= self.limits.small_request_bytes;
         let lane = match queued.class {
             RequestClass { internal: true, .. } => INTERNAL,
-            RequestClass { exclusive: false, bytes, .. } if bytes <= self.limits.small_request_bytes => LIGHT,
+            RequestClass { exclusive: false, .. } if is_small => LIGHT,
             RequestClass { bytes, .. } if bytes <= self.limits.heavy_request_bytes => HEAVY,
             RequestClass { .. } => LONG,
         };

@@ -37,7 +37,7 @@ use crate::access::Caller;
 use crate::api::slots::{SlotTable, database_slots};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::receipts::{ReceiptId, decode_results};
-use crate::kv::{Atomicity, Command, Outcome, Request, Response, Stop, Transaction};
+use crate::kv::{Atomicity, Command, Outcome, Request, Response, SharedSources, Stop, Transaction};
 use routes::{Routes, address_of};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -384,7 +384,8 @@ impl Dispatcher {
 
     /// Returns the size of the transactions that remain.
     pub(super) fn request_bytes(&self) -> usize {
-        self.parts.iter().map(|part| part.transaction.size()).sum()
+        let mut sources = SharedSources::default();
+        self.parts.iter().map(|part| sources.size_of(&part.transaction)).sum()
     }
 
     /// Returns whether all results have been delivered.
@@ -509,6 +510,7 @@ impl Dispatcher {
         let mut portions = Portions::new();
         let mut index = 0;
         let mut bytes = 0;
+        let mut sources = SharedSources::default();
         while index < self.parts.len().min(limits.transactions) {
             let part = &self.parts[index];
             if part.is_finished {
@@ -519,7 +521,7 @@ impl Dispatcher {
                 self.join_shares(index);
                 continue;
             }
-            let size = part.transaction.size();
+            let size = sources.size_of(&part.transaction);
             if bytes + size > limits.request_bytes && !portions.is_empty() {
                 break;
             }

@@ -71,7 +71,7 @@ impl Router {
 
         // Large and blocking requests have their own methods, so that they do not hold up the others.
         let transactions = request.request.transactions.iter();
-        let bytes: usize = transactions.clone().map(Transaction::size).sum();
+        let bytes = request.request.size();
         let is_large = bytes > MAX_SHARED_BYTES
             || bytes > MAX_INLINE_ARGUMENTS
                 && transactions.flat_map(Transaction::keys).count() > MAX_INLINE_ARGUMENTS;

@@ -55,6 +55,12 @@ fn requests_that_have_arrived_share_one_entry() {
     let cluster = Cluster::start();
     let set = format!("SET key {}", "x".repeat(100));
     assert_eq!(entries_for_pipeline(&cluster, &[set.as_str(); 200]), 1);
+
+    // The calls of a script share its source, which would otherwise fill the pipeline.
+    let source = format!("-- {}\nreturn redis.call('incr', 'n')", "x".repeat(240_000));
+    let digest = Redis::connect(cluster.server.port).unwrap().call(&["SCRIPT", "LOAD", &source]);
+    let call = format!("EVALSHA {} 0", digest.text());
+    assert_eq!(entries_for_pipeline(&cluster, &[call.as_str(); 60]), 1);
 }
 
 #[test]

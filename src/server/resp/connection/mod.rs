@@ -534,11 +534,10 @@ impl Client {
         };
 
         // Add the transaction, unless its messages could overtake earlier ones.
-        let size = size + transaction.script_bytes();
         if !self.pipeline.accepts(&transaction, &self.session.node.router) {
             return Some(Request::NextPipeline(Box::new((transaction, pending))));
         }
-        self.transport.pending_request_bytes += size;
+        self.transport.pending_request_bytes += size + self.pipeline.sources.add(&transaction);
         match self.tracking {
             Some(_) => self.push_tracked(transaction, pending),
             None => self.pipeline.push_transaction(transaction, pending),
@@ -591,7 +590,7 @@ impl Client {
 
         // Charge the memory of the request, which may have to wait.
         self.transport.pending_request_bytes = match &request {
-            Request::NextPipeline(next) => next.0.size(),
+            Request::NextPipeline(next) => self.pipeline.sources.size_of(&next.0),
             _ => size_of_request(&arguments),
         };
         if self.transport.pending_request_bytes > UNCHARGED_BYTES

@@ -6,7 +6,7 @@
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
 use crate::activity::Execution;
 use crate::error::Result;
-use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, Transaction};
+use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, SharedSources, Transaction};
 use crate::router::{Router, metered};
 use crate::server::resp::errors::{error_of, from_error};
 use crate::server::resp::transaction::ExecReplies;
@@ -45,6 +45,8 @@ pub(super) struct VersionCheck {
 pub(super) struct Pipeline {
     pending_replies: VecDeque<PendingReply>,
     transactions: Vec<Transaction>,
+    /// The scripts whose sources count toward the size of `transactions`.
+    pub sources: SharedSources,
     has_messages: bool,
     /// The number of transactions that the next pipeline is likely to have.
     expected_len: usize,
@@ -119,6 +121,7 @@ impl Client {
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let router = &session.node.router;
         let transactions = std::mem::take(&mut pipeline.transactions);
+        pipeline.sources = SharedSources::default();
         let has_messages = std::mem::take(&mut pipeline.has_messages);
         pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
 
