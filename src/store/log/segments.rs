@@ -43,13 +43,18 @@ const MAX_RECYCLED_FILES: usize = 4;
 /// When compaction empties the log, a new segment is started if the current one is larger than the segment
 /// size divided by this number.
 const EARLY_ROTATION_DIVISOR: u32 = 64;
-/// Number of bytes to zero-fill in advance when a small frame extends the file.
-const PREALLOCATION_SIZE: usize = 1 << 20;
-/// Frames up to this size trigger preallocation, and entries up to this size are copied into the write
-/// buffer.
-const SMALL_WRITE_SIZE: usize = 32 << 10;
+/// A sync that extends its file must also commit the file system's journal, which takes two or three device writes instead
+/// of one. A *small* frame, of up to this size, therefore writes zeros ahead. For a larger one, writing every byte twice
+/// would cost more than that.
+const SMALL_FRAME_SIZE: u32 = 256 << 10;
+/// The zeros have room for this many frames of the same size, and have at least the size of [`ZEROS`].
+const PREALLOCATED_FRAMES: u32 = 16;
+static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 /// Preallocation needs this many small frames in a row. Among large ones, the zeros would only double the writes.
-const MIN_SMALL_FRAMES: u32 = 16;
+const MIN_SMALL_FRAMES: u32 = 4;
+/// Entries up to this size are copied into the write buffer, which keeps at most the second size between frames.
+const MAX_COPIED_SIZE: usize = 32 << 10;
+const MAX_IDLE_BUFFER_SIZE: usize = 2 << 20;
 /// Read size when searching for valid frames after an invalid one.
 const SCAN_BUFFER_SIZE: usize = 1 << 20;
 /// Capacity of the cache of recent entries, in bytes.
@@ -92,6 +97,16 @@ struct Segment {
 }
 
 impl Segment {
+    /// Appends zeros until the file has `length` bytes.
+    fn extend_with_zeros(&mut self, length: u32) -> io::Result<()> {
+        while self.length < length {
+            let count = (length - self.length).min(ZEROS.len() as u32);
+            self.file.write_at(&ZEROS[..count as usize], self.length.into())?;
+            self.length += count;
+        }
+        Ok(())
+    }
+
     /// Writes the frames from offset `begin` on again, followed by a block of zeros if the file has room, and syncs them.
     fn rewrite_from(&self, begin: u32) -> io::Result<()> {
         let frames_length = (self.end - begin) as usize;
@@ -143,7 +158,7 @@ pub struct SegmentLog {
     compacted: Position,
     /// See [`RaftLog::keep_after`].
     kept_after: u64,
-    /// The number of frames since the last one of more than [`SMALL_WRITE_SIZE`], or more if there was none.
+    /// The number of frames since the last one of more than [`SMALL_FRAME_SIZE`], or more if there was none.
     small_frames: u32,
     generation: u32,
     /// The locations of the entries after `truncated`.
@@ -613,7 +628,7 @@ impl SegmentLog {
         let mut begin = offset;
         for entry in entries {
             // Write large entries directly instead of copying them into the buffer.
-            if entry.data.len() > SMALL_WRITE_SIZE {
+            if entry.data.len() > MAX_COPIED_SIZE {
                 segment.file.write_at(&buffer, begin.into())?;
                 begin += buffer.len() as u32;
                 buffer.clear();
@@ -626,25 +641,28 @@ impl SegmentLog {
         let end = (begin + buffer.len() as u32).next_multiple_of(BLOCK_SIZE as u32);
         buffer.resize((end - begin) as usize, 0);
 
-        // A small frame that extends the file also writes zeros ahead, so that the next syncs need not change its size.
-        let is_small = end - offset <= SMALL_WRITE_SIZE as u32;
-        self.small_frames = if is_small { self.small_frames.saturating_add(1) } else { 0 };
-        if end > segment.length && self.small_frames >= MIN_SMALL_FRAMES && segment.length < self.segment_size
-        {
-            let room = self.segment_size.saturating_sub(offset) as usize;
-            buffer.resize(PREALLOCATION_SIZE.min(room).max(buffer.len()), 0);
-        } else if end < segment.length {
-            // A recycled file may have left the page cache. To write a part of a page, the kernel would first read the page.
+        // A recycled file may have left the page cache. To write a part of a page, the kernel would first read the page.
+        if end < segment.length {
             let page_end = end.next_multiple_of(segment.file.page_size()).min(segment.length);
             buffer.resize((page_end - begin) as usize, 0);
         }
-
-        // Write what is buffered, and note where the entries are.
         segment.file.write_at(&buffer, begin.into())?;
-        segment.length = segment.length.max(begin + buffer.len() as u32);
+
+        // A small frame that extends the file also writes zeros ahead, so that the next syncs need not change its size.
+        let is_small = end - offset <= SMALL_FRAME_SIZE;
+        self.small_frames = if is_small { self.small_frames.saturating_add(1) } else { 0 };
+        if end > segment.length {
+            segment.length = end;
+            if self.small_frames >= MIN_SMALL_FRAMES {
+                let room = (PREALLOCATED_FRAMES * (end - offset)).max(ZEROS.len() as u32);
+                segment.extend_with_zeros(self.segment_size.min(offset + room))?;
+            }
+        }
+
+        // Note where the entries are.
         segment.end = end;
         self.has_unwritten_commit = false;
-        buffer.shrink_to(2 * PREALLOCATION_SIZE);
+        buffer.shrink_to(MAX_IDLE_BUFFER_SIZE);
         self.buffer = buffer;
         self.locations.extend(entry_locations(number, offset, data, &meta.entries));
         Ok(())

@@ -225,6 +225,22 @@ fn entry_size_limit_is_enforced() {
 }
 
 #[test]
+fn few_frames_extend_their_file() {
+    for size in [100, 40 << 10, 250 << 10] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut log = open(dir.path(), 64 << 20);
+        let segment = dir.path().join(super::segment_file_name(1));
+        let mut extensions = 0;
+        for index in 1..=48 {
+            let before = fs::metadata(&segment).unwrap().len();
+            append(&mut log, vec![entry(index, 1, &vec![5; size])]);
+            extensions += u32::from(fs::metadata(&segment).unwrap().len() > before);
+        }
+        assert!(extensions <= 4, "{extensions} frames of {size} bytes");
+    }
+}
+
+#[test]
 fn compaction_releases_segments() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = open(dir.path(), 1 << 20);
