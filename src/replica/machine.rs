@@ -92,6 +92,9 @@ pub struct RequestClass {
     pub runs_code: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,
+    /// If set, the request depends on one that was proposed in this term, and is rejected in any other. Within the term, it
+    /// follows that request in the log, and so cannot be committed without it.
+    pub term: Option<u64>,
 }
 
 /// The inputs to evaluation, apart from the rows.
@@ -267,6 +270,11 @@ pub trait StateMachine: Send + Sized + 'static {
 
     /// Notes in a response that attempts with less [`Effort`] had taken `time_us` before they were abandoned.
     fn add_abandoned_time(_response: &mut Self::Response, _time_us: u64) {}
+
+    /// Returns whether nothing of the request is left to be submitted again once `response` has been committed.
+    fn is_complete(_response: &Self::Response) -> bool {
+        true
+    }
 
     /// Returns the response that tells a caller to submit its request again later, however long that takes.
     fn throttled() -> Option<Self::Response> {

@@ -84,6 +84,6 @@ pub use raft::member::BUSY_GRACE_MS;
 pub use raft::outputs::Probation;
 pub use raft::space::DiskAdmission;
 pub use runtime::digest::{self, Digest};
-pub use runtime::handle::{Leader, Replica, ReplicaOptions};
+pub use runtime::handle::{Leader, Replica, ReplicaOptions, Submission};
 pub use runtime::shared::{HeldSnapshot, ReplicaStats};
 pub use runtime::transport::PeerTransport;

@@ -15,7 +15,7 @@
 //! | Directory | Responsibility |
 //! |---|---|
 //! | `dispatcher` | Decides where a transaction goes, and whether to retry it |
-//! | `pipeline` | Performs the dispatcher's attempts, here or on another node |
+//! | `pipeline` | Performs the dispatcher's attempts, here or on another node, and overlaps the batches of a connection |
 //! | `local` | Executes an attempt on this node's replica |
 //! | `scripts` | Caches and compiles scripts, and runs those that only read |
 //! | `libraries` | Copies the libraries of functions to all groups |
@@ -46,6 +46,7 @@ pub use keyspace::Scope;
 pub use keyspace::delete_prefix::PrefixDeletion;
 pub use metering::metered;
 pub use pipeline::Pipeline;
+pub use pipeline::in_flight::{Finished, InFlight, Progress};
 pub use scripts::cache as script_cache;
 pub use scripts::compile::compile_script;
 pub use streaming::download::Download;
@@ -175,7 +176,8 @@ pub struct Router {
     publisher: Arc<dyn Publisher>,
     forwards: AtomicU64,
     disk_waits: AtomicU64,
-    submitting: AtomicU64,
+    /// Each [`local::Commit`] holds a reference.
+    submitting: Arc<()>,
     /// The number of large reads and deliveries of messages that are in progress.
     slow_operations: AtomicU64,
 }
@@ -209,7 +211,7 @@ impl Router {
             sessions: Sessions::new(process_id),
             forwards: AtomicU64::new(0),
             disk_waits: AtomicU64::new(0),
-            submitting: AtomicU64::new(0),
+            submitting: Arc::default(),
         })
     }
 
@@ -224,7 +226,7 @@ impl Router {
             forwards: self.forwards.load(Ordering::Relaxed),
             cross_slot_errors: self.cross_slot_errors.lock().count,
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
-            submitting: self.submitting.load(Ordering::Relaxed),
+            submitting: Arc::strong_count(&self.submitting) as u64 - 1,
         }
     }
 

@@ -152,11 +152,16 @@ impl StateMachine for Keyspace {
             exclusive: commands.any(Command::is_exclusive),
             runs_code,
             internal: request.transactions.first().is_some_and(execute::is_internal),
+            term: None,
         }
     }
 
     fn add_abandoned_time(response: &mut Response, time_us: u64) {
         response.cost.add_time(time_us);
+    }
+
+    fn is_complete(response: &Response) -> bool {
+        response.stop.is_none()
     }
 
     fn throttled() -> Option<Response> {

@@ -162,6 +162,9 @@ pub struct DigestTask {
 pub struct Outputs<R, B> {
     /// Responses and rejections for submitted requests.
     pub responses: Vec<(Ticket, Result<R>)>,
+    /// The requests that were evaluated completely and have their place in the log, each with the current term. See
+    /// [`RequestClass::term`](crate::replica::RequestClass::term). Long transactions are not reported.
+    pub proposed: Vec<(Ticket, u64)>,
     /// Reads that may proceed, or that were rejected with `NotLeader`.
     pub reads: Vec<(Ticket, Result<()>)>,
     /// A flush to start.
@@ -190,6 +193,7 @@ impl<R, B> Default for Outputs<R, B> {
     fn default() -> Self {
         Outputs {
             responses: Vec::new(),
+            proposed: Vec::new(),
             reads: Vec::new(),
             flush: None,
             offers: Vec::new(),

@@ -120,6 +120,8 @@ impl<R> Queued<R> {
 /// Decides which requests are no longer worth evaluating.
 pub struct Cutoff<'a> {
     pub now: u64,
+    /// The member's current term.
+    pub term: u64,
     /// How long a commit is expected to take.
     pub margin: u64,
     /// Earlier deadlines are extended to this time.
@@ -128,13 +130,17 @@ pub struct Cutoff<'a> {
 }
 
 impl Cutoff<'_> {
-    /// Returns whether `queued` is cancelled or too close to its deadline. The margin is capped at half of the
-    /// request's own timeout. Otherwise one slow commit could reject all later requests, and no commit would ever
-    /// correct the estimate.
-    fn excludes<R>(&self, queued: &Queued<R>) -> bool {
+    /// Returns why `queued` must not be evaluated, if it names another term, is cancelled or is too close to its deadline.
+    /// The margin is capped at half of the request's own timeout. Otherwise one slow commit could reject all later
+    /// requests, and no commit would ever correct the estimate.
+    fn rejection<R>(&self, queued: &Queued<R>) -> Option<Error> {
+        if queued.class.term.is_some_and(|term| term != self.term) {
+            let detail = "the leader changed after an earlier request of the connection";
+            return Some(Error::new(ErrorCode::NotLeader, detail).outcome(ErrorOutcome::NothingWritten));
+        }
         let margin = self.margin.min(queued.deadline.saturating_sub(queued.arrival) / 2);
-        queued.deadline.max(self.min_deadline).saturating_sub(self.now) <= margin
-            || queued.ticket.is_some_and(self.is_cancelled)
+        let is_late = queued.deadline.max(self.min_deadline).saturating_sub(self.now) <= margin;
+        (is_late || queued.ticket.is_some_and(self.is_cancelled)).then(deadline_exceeded)
     }
 }
 
@@ -314,14 +320,15 @@ impl<M: StateMachine> FairQueue<M> {
         }
         loop {
             let queued = self.lanes[LONG].pop(true, &mut self.accounts)?;
-            if !cutoff.excludes(&queued) {
-                self.is_turn_of_batch = true;
-                if let Some(account) = queued.class.account {
-                    self.accounts.begin_long(account);
-                }
-                return Some(queued);
+            if let Some(error) = cutoff.rejection(&queued) {
+                reject(rejected, queued.ticket, error);
+                continue;
             }
-            reject(rejected, queued.ticket, deadline_exceeded());
+            self.is_turn_of_batch = true;
+            if let Some(account) = queued.class.account {
+                self.accounts.begin_long(account);
+            }
+            return Some(queued);
         }
     }
 
@@ -379,7 +386,7 @@ impl<M: StateMachine> FairQueue<M> {
 
     /// Rejects the requests that `cutoff` excludes. Without a quorum they would otherwise accumulate.
     pub fn expire(&mut self, cutoff: &Cutoff<'_>, rejected: &mut Responses<M>) {
-        self.remove(|queued| cutoff.excludes(queued).then(deadline_exceeded), rejected);
+        self.remove(|queued| cutoff.rejection(queued), rejected);
     }
 
     /// Rejects all requests.
@@ -423,8 +430,8 @@ impl<M: StateMachine> FairQueue<M> {
             let effort = if lane == LIGHT { Effort::Light } else { Effort::Heavy };
             let attempts_before = attempts;
             while !is_closed && let Some(mut queued) = self.lanes[lane].pop(is_empty, &mut self.accounts) {
-                if cutoff.excludes(&queued) {
-                    reject(rejected, queued.ticket, deadline_exceeded());
+                if let Some(error) = cutoff.rejection(&queued) {
+                    reject(rejected, queued.ticket, error);
                     continue;
                 }
                 attempts += 1;

@@ -29,7 +29,21 @@ pub struct Submitted<M: StateMachine> {
     pub request: Arc<M::Request>,
     pub class: RequestClass,
     pub deadline: Instant,
+    pub caller: Caller<M>,
+}
+
+/// The channels to the caller of a request.
+pub struct Caller<M: StateMachine> {
     pub responder: oneshot::Sender<Result<M::Response>>,
+    /// Receives the term once the request has been [proposed](crate::replica::raft::outputs::Outputs::proposed).
+    pub on_proposal: Option<oneshot::Sender<u64>>,
+}
+
+/// Relates a request to the previous and the next one of its caller, who does not wait for the response in between.
+pub struct Link {
+    /// The term in which the previous request was proposed, if that request is still in flight.
+    pub term: Option<u64>,
+    pub on_proposal: oneshot::Sender<u64>,
 }
 
 /// A request for applied entries. See [`super::handle::Replica::read_log`].
@@ -155,7 +169,7 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
     /// Submits a request. An error means that nothing was written. If the channel closes without a response,
     /// the outcome is unknown.
     pub fn submit(&self, request: M::Request, deadline: Instant) -> Result<Responded<M>> {
-        self.submit_quietly(Arc::new(request), deadline).map(|(receiver, _)| receiver)
+        self.submit_quietly(Arc::new(request), deadline, None).map(|(receiver, _)| receiver)
     }
 
     /// Like [`Inbox::submit`], but an idle thread is not woken until the [`Doorbell`] is dropped. Only the first of the
@@ -164,16 +178,18 @@ impl<M: StateMachine, S, B> Inbox<M, S, B> {
         &self,
         request: Arc<M::Request>,
         deadline: Instant,
+        link: Option<Link>,
     ) -> Result<Accepted<'_, M, S, B>> {
         self.shared.check_open()?;
-        let class = M::classify(&request);
+        let class = RequestClass { term: link.as_ref().and_then(|link| link.term), ..M::classify(&request) };
         let (responder, receiver) = oneshot::channel();
+        let caller = Caller { responder, on_proposal: link.map(|link| link.on_proposal) };
         let mut submissions = self.shared.submissions.lock();
         if submissions.closed {
             return Err(self.shared.closed_error());
         }
         submissions.reserve(class.tenant, class.bytes)?;
-        submissions.requests.push(Submitted { request, class, deadline, responder });
+        submissions.requests.push(Submitted { request, class, deadline, caller });
         Ok((receiver, std::mem::take(&mut submissions.wake).then(|| Doorbell(&self.jobs))))
     }
 

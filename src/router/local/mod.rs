@@ -38,6 +38,13 @@ enum Clock {
     Logged,
 }
 
+/// A request that waits for this node's replica. A shutdown waits until there is none.
+pub(super) struct Commit {
+    _submitting: Option<Arc<()>>,
+    /// [`Replica::waited_us`] before the request was submitted.
+    waited_us: [u64; 2],
+}
+
 /// Stops a large read when its caller has gone.
 #[derive(Default)]
 struct CancelOnDrop(Arc<AtomicBool>);
@@ -99,23 +106,13 @@ impl Router {
             }
         }
 
-        // Submit the rest to the replica thread, and note how long that thread waits meanwhile.
+        // Submit the rest to the replica thread.
         if request.stale {
             Arc::make_mut(&mut request).stale = false;
         }
-        // Shutdown waits for this gauge, and must not wait for parked requests.
-        let _submitting = request.as_blocking().is_none().then(|| GaugeGuard::new(&self.submitting));
-        let [fsync_before, replication_before] = replica.waited_us();
+        let commit = self.begin_commit(replica, &request);
         let mut committed = replica.submit(request, deadline).await?;
-        let [fsync_after, replication_after] = replica.waited_us();
-        committed.cost.fsync_us = (fsync_after - fsync_before) as u32;
-        committed.cost.replication_us = (replication_after - replication_before) as u32;
-
-        // Messages are published only once their transactions have committed.
-        if !committed.publications.messages.is_empty() {
-            let _slow = GaugeGuard::new(&self.slow_operations);
-            Arc::clone(&self.publisher).publish_response(&mut committed).await;
-        }
+        self.complete(commit, replica, &mut committed).await;
 
         // Put the results of the leading reads in front.
         if !response.results.is_empty() {
@@ -123,6 +120,30 @@ impl Router {
             committed.results.splice(..0, response.results);
         }
         Ok(Response { lag_ms: response.lag_ms.or(Some(0)), stop: committed.stop.or(final_stop), ..committed })
+    }
+
+    /// Call this just before submitting `request`, and [`Router::complete`] with its response.
+    pub(super) fn begin_commit(&self, replica: &Replica<Keyspace>, request: &Request) -> Commit {
+        // Shutdown must not wait for parked requests.
+        let submitting = request.as_blocking().is_none().then(|| Arc::clone(&self.submitting));
+        Commit { _submitting: submitting, waited_us: replica.waited_us() }
+    }
+
+    /// Notes in a committed `response` how long the replica thread has waited for it, and publishes its messages.
+    pub(super) async fn complete(
+        &self,
+        commit: Commit,
+        replica: &Replica<Keyspace>,
+        response: &mut Response,
+    ) {
+        let [fsync_before, replication_before] = commit.waited_us;
+        let [fsync_after, replication_after] = replica.waited_us();
+        response.cost.fsync_us = (fsync_after - fsync_before) as u32;
+        response.cost.replication_us = (replication_after - replication_before) as u32;
+        if !response.publications.messages.is_empty() {
+            let _slow = GaugeGuard::new(&self.slow_operations);
+            Arc::clone(&self.publisher).publish_response(response).await;
+        }
     }
 
     /// Executes a blocking command of a read token. It gets only the light budget on the replica's thread, so a larger

@@ -2,9 +2,12 @@
 //!
 //! If this node leads the group that owns the keys, the transactions go straight to its replica. Routing is the
 //! exception: a [`Dispatcher`] is built only for what remains after that, and this module performs its attempts.
+//! A connection that does not wait for each commit submits its pipelines through [`InFlight`](in_flight::InFlight).
 
 mod blocking;
+pub(super) mod in_flight;
 mod remote;
+mod window;
 
 use super::dispatcher::routes::address_of;
 use super::dispatcher::{
@@ -19,8 +22,9 @@ use crate::access::{Caller, Role, Tenant};
 use crate::api::ClusterView;
 use crate::clock::Instant;
 use crate::error::{ErrorCode, Result};
-use crate::kv::{Outcome, Request, Response, Transaction};
+use crate::kv::{Keyspace, Outcome, Request, Response, Transaction};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
+use crate::replica::Replica;
 use futures_util::future::join_all;
 use std::sync::Arc;
 use std::time::Duration;
@@ -200,7 +204,7 @@ impl Pipeline<'_> {
     ///
     /// The pipeline must not be used again if this future is dropped before it completes.
     pub async fn next(&mut self) -> Option<Vec<Result<Outcome>>> {
-        if self.dispatcher.as_deref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done) {
+        if self.is_done() {
             return None;
         }
         let is_first = !std::mem::replace(&mut self.has_started, true);
@@ -211,8 +215,7 @@ impl Pipeline<'_> {
 
         // A node that leads its group tries to do without the dispatcher.
         let router = self.router;
-        let is_plain = self.dispatcher.is_none() && self.options.group.is_none() && !self.options.stale;
-        if is_plain && let Some(replica) = router.leading_replica() {
+        if let Some(replica) = self.direct_replica() {
             // Answer the leading reads on this thread, if possible.
             if is_first && starts_with_read(&self.request) {
                 if router.should_prefetch() {
@@ -227,19 +230,9 @@ impl Pipeline<'_> {
             }
 
             // If the group owns all keys, execute the whole pipeline in one attempt.
-            let count = self.request.transactions.len();
-            // The protocol adapters limit the size of a single command. Anything larger must not reach the queue.
-            let is_valid = |transaction: &Transaction| {
-                transaction.commands.len() + transaction.preconditions.len() == 1
-                    || router.check_transaction(&self.request.caller, transaction).is_ok()
-            };
-            if count <= self.options.limits.transactions
-                && self.request.transactions.iter().all(is_valid)
-                && owns_all_keys(&replica, &self.request)
-            {
-                let transactions = std::mem::take(&mut self.request.transactions);
-                let request =
-                    Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request });
+            if self.suits_one_attempt(&replica) {
+                let request = self.take_request();
+                let count = request.transactions.len();
                 let deadline = Instant::now() + self.options.timeout;
                 let result = router.execute_locally(&replica, Arc::clone(&request), deadline).await;
                 if let Ok(response) = &result {
@@ -258,6 +251,38 @@ impl Pipeline<'_> {
 
         // Route everything else, including what the direct attempt has left.
         Box::pin(self.dispatch()).await
+    }
+
+    /// Returns whether all results have been returned.
+    pub fn is_done(&self) -> bool {
+        self.dispatcher.as_deref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done)
+    }
+
+    /// Returns this node's replica if it leads its group, and nothing calls for a dispatcher so far.
+    fn direct_replica(&self) -> Option<Arc<Replica<Keyspace>>> {
+        if self.dispatcher.is_some() || self.options.group.is_some() || self.options.stale {
+            return None;
+        }
+        self.router.leading_replica()
+    }
+
+    /// Returns whether all remaining transactions may go to `replica` as one request.
+    fn suits_one_attempt(&self, replica: &Replica<Keyspace>) -> bool {
+        let Request { caller, transactions, .. } = &self.request;
+        // The protocol adapters limit the size of a single command. Anything larger must not reach the queue.
+        let is_valid = |transaction: &Transaction| {
+            transaction.commands.len() + transaction.preconditions.len() == 1
+                || self.router.check_transaction(caller, transaction).is_ok()
+        };
+        transactions.len() <= self.options.limits.transactions
+            && transactions.iter().all(is_valid)
+            && owns_all_keys(replica, &self.request)
+    }
+
+    /// Moves the remaining transactions into a request of their own.
+    fn take_request(&mut self) -> Arc<Request> {
+        let transactions = std::mem::take(&mut self.request.transactions);
+        Arc::new(Request { transactions, caller: self.request.caller.clone(), ..self.request })
     }
 
     /// Leaves it to a dispatcher to make sense of the result of a direct attempt.

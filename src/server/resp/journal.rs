@@ -47,8 +47,6 @@ struct Line {
 pub(super) struct Journal {
     lines: Vec<Line>,
     arguments: Vec<Bytes>,
-    /// The number of lines that have been recorded.
-    recorded: usize,
     /// The name of the command that was recorded last.
     pub last_name: &'static str,
 }
@@ -69,13 +67,13 @@ impl Journal {
 
     /// Returns the number of commands that have not been recorded.
     pub fn unrecorded(&self) -> usize {
-        self.lines.len() - self.recorded
+        self.lines.len()
     }
 
     /// Records the next `execution.count` commands.
     pub fn record(&mut self, session: &Session, execution: Execution<'_>, failures: &Failures) {
         let activity = &session.node.activity;
-        let lines = &self.lines[self.recorded..][..execution.count];
+        let lines = &self.lines[..execution.count];
         let name = |line: &Line| {
             commands::full_name(
                 line.call.spec,
@@ -119,14 +117,21 @@ impl Journal {
             }
         }
 
-        // Forget the commands once the whole pipeline is recorded.
-        self.recorded += execution.count;
-        if self.recorded == self.lines.len() {
-            self.recorded = 0;
-            self.lines.clear();
+        self.forget(execution.count);
+    }
+
+    /// Removes the first `count` commands. The journal of a connection that keeps sending never becomes empty.
+    fn forget(&mut self, count: usize) {
+        self.lines.drain(..count);
+        let Some(kept_start) = self.lines.first().map(|line| line.start) else {
             self.lines.shrink_to(IDLE_CALLS);
             self.arguments.clear();
             self.arguments.shrink_to(MAX_ARGUMENTS);
+            return;
+        };
+        self.arguments.drain(..kept_start as usize);
+        for line in &mut self.lines {
+            line.start -= kept_start;
         }
     }
 

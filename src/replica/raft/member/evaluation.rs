@@ -158,7 +158,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let time = self.time(now, wall_clock);
         let margin = MIN_DEADLINE_MARGIN_MS.max(2 * self.commit_latency);
         let is_cancelled = &|ticket| host.is_cancelled(ticket);
-        let cutoff = Cutoff { now, margin, min_deadline: self.min_deadline, is_cancelled };
+        let term = self.core.term();
+        let cutoff = Cutoff { now, term, margin, min_deadline: self.min_deadline, is_cancelled };
         if std::mem::take(&mut self.expiry_check_due) {
             self.queue.expire(&cutoff, &mut self.outputs.responses);
         }
@@ -193,7 +194,6 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let snapshot = self.snapshot()?;
         let start_us = host.now_us();
         let elapsed_us = &|| host.now_us().saturating_sub(start_us);
-        let term = self.core.term();
         let space = self.space;
         let max_effect_bytes = self.max_effect_bytes();
         let is_contended = self.queue.accounts.is_contended();
@@ -218,7 +218,11 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         // Propose the batch, unless nothing was evaluated.
         if let Some(responses) = responses {
             let earlier = self.in_flight.len();
-            self.propose(now, proposal, responses);
+            let complete = responses.iter().filter(|(_, response)| M::is_complete(response));
+            let proposed: Vec<_> = complete.map(|(ticket, _)| (*ticket, term)).collect();
+            if self.propose(now, proposal, responses) {
+                self.outputs.proposed.extend(proposed);
+            }
             // Exclude the evaluation time from the commit latency.
             for entry in self.in_flight.range_mut(earlier..) {
                 entry.proposed_at = Some(now + evaluation_ms);
@@ -227,7 +231,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(())
     }
 
-    pub(super) fn propose(&mut self, now: u64, proposal: Proposal, responses: Vec<(Ticket, M::Response)>) {
+    /// Appends the entry of a batch, if it needs one. Returns `false` if the batch had to be discarded.
+    pub(super) fn propose(
+        &mut self,
+        now: u64,
+        proposal: Proposal,
+        responses: Vec<(Ticket, M::Response)>,
+    ) -> bool {
         // A batch without effects is a read. Without a lease, only a committed entry proves that it saw the
         // latest state.
         let lease = self.core.status().lease;
@@ -237,15 +247,19 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 Some(entry) => entry.responses.extend(responses),
                 None => self.release(responses),
             }
-            return;
+            return true;
         }
         let payload = Bytes::from(proposal.payload);
         match self.append(payload.clone(), proposal.must_log) {
             Ok(position) => {
                 let payload = proposal.may_look_ahead.then_some(payload);
                 self.in_flight.push_back(InFlight { position, proposed_at: Some(now), payload, responses });
+                true
             }
-            Err(error) => self.discard(responses, &error),
+            Err(error) => {
+                self.discard(responses, &error);
+                false
+            }
         }
     }
 

@@ -47,7 +47,7 @@ fn push(queue: &mut Queue, ticket: Ticket, request: Request, class: RequestClass
 
 fn next_batch(queue: &mut Queue, capacity: usize) -> Vec<Ticket> {
     // Newly queued requests must not be rejected, even though the margin exceeds their timeouts.
-    let cutoff = Cutoff { now: 0, margin: 5000, min_deadline: 0, is_cancelled: &|_| false };
+    let cutoff = Cutoff { now: 0, term: 1, margin: 5000, min_deadline: 0, is_cancelled: &|_| false };
     let responses = queue.fill(&mut Budget(capacity), &cutoff, &|| 0, &mut Vec::new());
     responses.into_iter().flatten().map(|(ticket, _)| ticket).collect()
 }
@@ -68,7 +68,7 @@ fn flows_take_turns_across_batches() {
 
 /// Evaluates one request, which takes `duration_us`.
 fn next_request(queue: &mut Queue, now: u64, duration_us: u64) -> Option<Ticket> {
-    let cutoff = Cutoff { now, margin: 0, min_deadline: 0, is_cancelled: &|_| false };
+    let cutoff = Cutoff { now, term: 1, margin: 0, min_deadline: 0, is_cancelled: &|_| false };
     let elapsed = std::cell::Cell::new(0);
     let responses = queue.fill(&mut Budget(1), &cutoff, &|| elapsed.replace(duration_us), &mut Vec::new());
     responses.map(|responses| responses[0].0)
@@ -92,7 +92,7 @@ fn flow_whose_requests_expire_is_still_charged_for_its_time() {
     }
     assert_eq!(next_request(&mut queue, 0, 1000), Some(10));
     queue.expire(
-        &Cutoff { now: 0, margin: 0, min_deadline: 0, is_cancelled: &|ticket| ticket == 11 },
+        &Cutoff { now: 0, term: 1, margin: 0, min_deadline: 0, is_cancelled: &|ticket| ticket == 11 },
         &mut Vec::new(),
     );
     push(&mut queue, 12, put("A"), flow(1));

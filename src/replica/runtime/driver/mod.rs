@@ -7,7 +7,7 @@
 mod background;
 mod release;
 
-use super::inbox::{Inbox, Job, Submitted};
+use super::inbox::{Caller, Inbox, Job, Submitted};
 use super::shared::Shared;
 use super::transport::{self, PeerTransport};
 use crate::api::Quarantine;
@@ -128,8 +128,6 @@ where
     Ok(inbox)
 }
 
-type WaitingCallers<R> = HashMap<Ticket, oneshot::Sender<Result<R>>>;
-
 struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     member: Member<M, L, G>,
     environment: Dependencies,
@@ -137,8 +135,8 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
     jobs: Receiver<Job<(L, G), G::Builder>>,
     /// An empty buffer that is swapped with the inbox's request buffer.
     submitted: Vec<Submitted<M>>,
-    callers: WaitingCallers<M::Response>,
-    readers: WaitingCallers<()>,
+    callers: HashMap<Ticket, Caller<M>>,
+    readers: HashMap<Ticket, oneshot::Sender<Result<()>>>,
     last_ticket: Ticket,
     /// The snapshot that was published last.
     published: Weak<Snapshot<M>>,
@@ -166,7 +164,7 @@ struct Driver<M: StateMachine, L: RaftLog, G: Generations> {
 struct DriverHost<'a, M: StateMachine> {
     shared: &'a Shared<M>,
     environment: &'a Dependencies,
-    callers: &'a WaitingCallers<M::Response>,
+    callers: &'a HashMap<Ticket, Caller<M>>,
     started_at: Instant,
     /// `None` if the replica thread should sync the log itself.
     syncs: Option<&'a Sender<Arc<LogSync>>>,
@@ -198,7 +196,7 @@ impl<M: StateMachine> MemberHost for DriverHost<'_, M> {
     }
 
     fn is_cancelled(&self, ticket: Ticket) -> bool {
-        self.callers.get(&ticket).is_none_or(oneshot::Sender::is_closed)
+        self.callers.get(&ticket).is_none_or(|caller| caller.responder.is_closed())
     }
 
     fn now_us(&self) -> u64 {
@@ -352,9 +350,9 @@ where
         }
         let now = now_ms();
         let instant = Instant::now();
-        for Submitted { request, class, deadline, responder } in self.submitted.drain(..) {
+        for Submitted { request, class, deadline, caller } in self.submitted.drain(..) {
             self.last_ticket += 1;
-            self.callers.insert(self.last_ticket, responder);
+            self.callers.insert(self.last_ticket, caller);
             let timeout = (deadline - instant).as_millis() as u64;
             self.member.submit(now, self.last_ticket, request, class, now.saturating_add(timeout));
         }
@@ -398,6 +396,13 @@ where
         Ok(())
     }
 
+    fn respond(&mut self, ticket: Ticket, response: Result<M::Response>) {
+        let Some(caller) = self.callers.remove(&ticket) else { return };
+        if let Err(Ok(response)) = caller.responder.send(response) {
+            M::abandon(response);
+        }
+    }
+
     /// Fails everything that is pending when the thread exits. Requests that were already evaluated fail with an
     /// unknown outcome, and `reason` is included in the error. Returns the queued close request, if any.
     fn abort_pending(&mut self, reason: &str) -> Option<Sender<(L, G)>> {
@@ -406,11 +411,11 @@ where
         self.queue_submissions();
         let rejection = self.inbox.shared.closed_error();
         for (ticket, error) in self.member.abort_queued(&rejection) {
-            respond(&mut self.callers, ticket, Err(error));
+            self.respond(ticket, Err(error));
         }
         let unknown = Error::unknown_outcome(format!("{reason}; the write may have been applied"));
         for (_, caller) in self.callers.drain() {
-            let _ = caller.send(Err(unknown.clone()));
+            let _ = caller.responder.send(Err(unknown.clone()));
         }
         for (_, reader) in self.readers.drain() {
             let _ = reader.send(Err(rejection.clone()));
@@ -626,12 +631,17 @@ where
     fn dispatch(&mut self, outputs: Outputs<M::Response, G::Builder>) {
         // Answer the callers first.
         for (ticket, response) in outputs.responses {
-            if let Some(Ok(response)) = respond(&mut self.callers, ticket, response) {
-                M::abandon(response);
+            self.respond(ticket, response);
+        }
+        for (ticket, term) in outputs.proposed {
+            if let Some(sender) = self.callers.get_mut(&ticket).and_then(|caller| caller.on_proposal.take()) {
+                let _ = sender.send(term);
             }
         }
         for (ticket, confirmation) in outputs.reads {
-            respond(&mut self.readers, ticket, confirmation);
+            if let Some(reader) = self.readers.remove(&ticket) {
+                let _ = reader.send(confirmation);
+            }
         }
 
         // Update the snapshots that other members can fetch.
@@ -677,11 +687,6 @@ fn indices(ids: &[u64]) -> Vec<u32> {
     let mut indices: Vec<u32> = ids.iter().filter_map(|id| index_of(*id)).collect();
     indices.sort_unstable();
     indices
-}
-
-/// Returns `response` if its caller has stopped waiting.
-fn respond<R>(callers: &mut WaitingCallers<R>, ticket: Ticket, response: Result<R>) -> Option<Result<R>> {
-    callers.remove(&ticket)?.send(response).err()
 }
 
 #[cfg(test)]

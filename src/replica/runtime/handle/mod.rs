@@ -2,7 +2,7 @@
 
 use super::digest::Digest;
 use super::driver::{self, Dependencies};
-use super::inbox::{Inbox, Job, LogReader, Responded};
+use super::inbox::{Inbox, Job, Link, LogReader, Responded};
 use super::shared::{HeldSnapshot, ReplicaStats, Shared};
 use super::transport::PeerTransport;
 use crate::api::{NodeEntry, NodeKind, SnapshotProgress};
@@ -188,14 +188,53 @@ impl<M: StateMachine> Replica<M> {
         request: impl Into<Arc<M::Request>>,
         deadline: Instant,
     ) -> Result<M::Response> {
-        let (receiver, doorbell) = self.inbox.submit_quietly(request.into(), deadline)?;
-        let mut awaited = Awaited::<M>(receiver);
+        let mut submission = self.enqueue(request.into(), deadline, None).await?;
+        self.response_to(&mut submission).await
+    }
+
+    /// Like [`Replica::submit`], but returns once the request is queued. The receiver gets the replica's term as soon as the
+    /// request has been evaluated completely and proposed, and is closed if that does not happen before the response.
+    ///
+    /// A request that names this `term` takes effect after the earlier request, and never without it.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Overloaded` if the queue is full. Nothing was written.
+    pub async fn begin(
+        &self,
+        request: Arc<M::Request>,
+        term: Option<u64>,
+        deadline: Instant,
+    ) -> Result<(Submission<M>, Receiver<u64>)> {
+        let (on_proposal, proposal) = tokio::sync::oneshot::channel();
+        let submission = self.enqueue(request, deadline, Some(Link { term, on_proposal })).await?;
+        Ok((submission, proposal))
+    }
+
+    async fn enqueue(
+        &self,
+        request: Arc<M::Request>,
+        deadline: Instant,
+        link: Option<Link>,
+    ) -> Result<Submission<M>> {
+        let (response, doorbell) = self.inbox.submit_quietly(request, deadline, link)?;
+        let submission = Submission { response, deadline };
         if let Some(_doorbell) = doorbell {
             // The other connections that are ready on this thread submit their requests first, so that all of them
             // share one wake-up and one entry.
             tokio::task::yield_now().await;
         }
-        write_result(self.answer(&mut awaited.0, deadline).await)
+        Ok(submission)
+    }
+
+    /// Waits for the response to a request of [`Replica::begin`]. Cancel safe, but it must not be called again once it has
+    /// returned.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Replica::submit`].
+    pub async fn response_to(&self, submission: &mut Submission<M>) -> Result<M::Response> {
+        write_result(self.answer(&mut submission.response, submission.deadline).await)
     }
 
     /// Returns the time before which no request should time out, if the leader is busy with a long transaction,
@@ -664,13 +703,17 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
-/// Makes sure that a response reaches either its caller or [`StateMachine::abandon`].
-struct Awaited<M: StateMachine>(Responded<M>);
+/// A request whose response is awaited. Dropping it cancels the request if that is still queued, and hands a response that
+/// has arrived to [`StateMachine::abandon`].
+pub struct Submission<M: StateMachine> {
+    response: Responded<M>,
+    deadline: Instant,
+}
 
-impl<M: StateMachine> Drop for Awaited<M> {
+impl<M: StateMachine> Drop for Submission<M> {
     fn drop(&mut self) {
-        self.0.close();
-        if let Ok(Ok(response)) = self.0.try_recv() {
+        self.response.close();
+        if let Ok(Ok(response)) = self.response.try_recv() {
             M::abandon(response);
         }
     }

@@ -34,7 +34,7 @@ use crate::kv::{
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::{Affinity, Node};
 use crate::push::Subscriber;
-use crate::router::{Put, metered};
+use crate::router::{InFlight, Put, metered};
 use crate::server::socket::Socket;
 use crate::store::record::CHUNK_SIZE;
 use bytes::Bytes;
@@ -78,6 +78,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket, port: 
         transport: Transport::new(Arc::clone(&node), socket),
         transaction: TransactionState::default(),
         pipeline: Pipeline::default(),
+        in_flight: InFlight::default(),
         journal: Journal::default(),
         spare_arguments: Arguments::new(),
         active_at: None,
@@ -123,6 +124,8 @@ struct Client {
     transport: Transport,
     transaction: TransactionState,
     pipeline: Pipeline,
+    /// The batches of the pipeline that are committing. There are none outside of [`Client::process_input`].
+    in_flight: InFlight,
     /// The commands of the pipeline.
     journal: Journal,
     /// An empty vector, which saves the next request an allocation.
@@ -411,8 +414,10 @@ impl Client {
                 Ok(false) if !self.pipeline.is_empty() => {
                     let has_answered = self.requests - before > self.journal.unrecorded() as u64;
                     let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
-                    if !may_read || !self.transport.read_now() {
-                        self.execute_pipeline(true).await?;
+                    if may_read && self.transport.read_now() {
+                        self.publish_progress(self.journal.last_name);
+                    } else {
+                        self.execute_pipeline_until_input().await?;
                     }
                 }
                 Ok(false) => {

@@ -2,21 +2,33 @@
 //!
 //! Commands on keys, `MULTI` blocks and `PUBLISH` all join the pipeline, so they share a commit. The transactions go to
 //! the router as one sequence. A message is sent once the transactions before it have completed.
+//!
+//! At the leader, the transactions that have been collected become a *batch* that is [in flight](InFlight), and the pipeline
+//! goes on collecting while that batch commits. Its replies are still written in order.
 
+use super::tracking::ActiveTracking;
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
 use crate::activity::Execution;
 use crate::error::Result;
 use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, SharedSources, Transaction};
-use crate::router::{Router, metered};
+use crate::router::{self, Finished, InFlight, Progress, Router, metered};
+use crate::server::resp::Port;
 use crate::server::resp::errors::{error_of, from_error};
+use crate::server::resp::journal::Journal;
+use crate::server::resp::session::Session;
 use crate::server::resp::transaction::ExecReplies;
+use crate::server::resp::transport::Transport;
 use crate::telemetry::latency::micros;
+use futures_util::future::{Either, select};
+use smallvec::SmallVec;
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
-use std::pin::pin;
+use std::pin::{Pin, pin};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// A pipeline is executed once its size or its number of requests reaches these limits.
+/// A pipeline is executed once its size or its number of requests reaches these limits. They include the batches in flight.
 const MAX_BYTES: usize = 1 << 20;
 const MAX_REQUESTS: usize = 1024;
 /// The number of requests for which an idle connection keeps room.
@@ -43,7 +55,11 @@ pub(super) struct VersionCheck {
 
 #[derive(Default)]
 pub(super) struct Pipeline {
+    /// One for each request that has not been answered, whether or not it is in flight.
     pending_replies: VecDeque<PendingReply>,
+    /// The size of the requests of each batch in flight, in bytes.
+    batch_bytes: SmallVec<[usize; 4]>,
+    /// Those that have not been submitted yet.
     transactions: Vec<Transaction>,
     /// The scripts whose sources count toward the size of `transactions`.
     pub sources: SharedSources,
@@ -111,138 +127,316 @@ impl Pipeline {
 }
 
 impl Client {
-    /// Executes the pipeline, and writes the replies as they arrive if `send_replies` is set.
+    /// Executes the pipeline, and writes the replies as they arrive if `send_replies` is set. Nothing is in flight afterwards.
     pub(super) async fn execute_pipeline(&mut self, send_replies: bool) -> io::Result<()> {
         if self.pipeline.is_empty() {
             return Ok(());
         }
-        let Client { session, transport, pipeline, tracking, journal, active_at, .. } = self;
-        // Requests join the pipeline only for an authenticated client.
-        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
-        let router = &session.node.router;
-        let transactions = std::mem::take(&mut pipeline.transactions);
-        pipeline.sources = SharedSources::default();
-        let has_messages = std::mem::take(&mut pipeline.has_messages);
-        pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
+        self.submit_or_execute(send_replies).await?;
+        let (mut replier, in_flight) = self.replier(send_replies);
+        replier.answer_all(in_flight).await?;
+        self.end_pipeline().await;
+        Ok(())
+    }
 
-        // Without memory for the requests, fail them all before any is executed.
-        if !transport.charge_input() && !transport.wait_for_input_memory().await {
-            journal.record_failure(session, Duration::ZERO, &NO_MEMORY);
-            for pending in pipeline.pending_replies.drain(..) {
-                match pending {
-                    PendingReply::Versions(check) => {
-                        if let Some(tracking) = tracking {
-                            tracking.confirm(&check, None);
-                        }
-                    }
-                    PendingReply::Ready(reply) => {
-                        if send_replies {
-                            Box::pin(transport.write_reply(reply, session.resp3, None)).await?;
-                        }
-                    }
-                    PendingReply::Command | PendingReply::Exec(_) | PendingReply::Publish(_) => {
-                        if send_replies {
-                            transport.write_error(&NO_MEMORY.text());
-                        }
-                    }
+    /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be submitted.
+    pub(super) async fn execute_pipeline_until_input(&mut self) -> io::Result<()> {
+        self.submit_or_execute(true).await?;
+        while let Some(submitted_at) = self.in_flight.oldest_submitted_at() {
+            // Most clients send nothing until they have their replies.
+            let has_input = matches!(
+                select(pin!(self.in_flight.wait(false)), pin!(self.transport.has_input())).await,
+                Either::Right(_)
+            );
+            if has_input {
+                let wants_room = self.may_read_on(true);
+                let waiting = self.in_flight.wait(wants_room);
+                match unless_abandoned(waiting, &mut self.transport, submitted_at).await {
+                    Some(Progress::Room) => return Ok(()),
+                    Some(Progress::Response) => {}
+                    None => return Err(self.replier(true).0.abandon(submitted_at)),
                 }
             }
-            transport.pending_request_bytes = 0;
+            let (mut replier, in_flight) = self.replier(true);
+            replier.answer_oldest(in_flight).await?;
+        }
+        self.end_pipeline().await;
+        Ok(())
+    }
+
+    /// Submits the transactions that have been collected as a batch. If they must run alone instead, this answers the batches
+    /// in flight, and then executes them.
+    async fn submit_or_execute(&mut self, send_replies: bool) -> io::Result<()> {
+        // Messages are sent in the order of the replies, and so are invalidations and redirects.
+        let may_overlap = !self.pipeline.has_messages
+            && self.subscriber.is_none()
+            && self.tracking.is_none()
+            && self.session.port != Port::Cluster;
+        let (mut replier, in_flight) = self.replier(send_replies);
+        let session = replier.session;
+        if replier.pipeline.transactions.is_empty() && !in_flight.is_empty() {
+            // The remaining requests are answered together with the last batch.
             return Ok(());
         }
-        let mut execution = router.pipeline(caller, transactions, session.options());
+        // Requests join the pipeline only for an authenticated client.
+        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
+        let transactions = std::mem::take(&mut replier.pipeline.transactions);
+        replier.pipeline.sources = SharedSources::default();
+        replier.pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
+
+        // Without memory for the requests, fail them all before any is executed.
+        if !replier.transport.charge_input() {
+            Box::pin(replier.answer_all(in_flight)).await?;
+            if !replier.transport.wait_for_input_memory().await {
+                return Box::pin(replier.fail_for_lack_of_memory()).await;
+            }
+        }
+
+        // The leading reads may be answered before the rest becomes a batch.
+        let mut execution = session.node.router.pipeline(caller, transactions, session.options());
         loop {
-            // Wait for the next results, which may cover only a part of the pipeline.
-            let started = Instant::now();
-            let mut cost = Cost::default();
-            *active_at = Some(started);
-            let results =
-                unless_abandoned(metered(&mut cost, pin!(execution.next())), transport, started).await;
-            let Some(results) = results.map(Option::unwrap_or_default) else {
-                journal.record_failure(session, started.elapsed(), &ABANDONED);
-                return Err(io::ErrorKind::ConnectionAborted.into());
-            };
-            let count = pipeline.answerable(results.len());
-            if count == 0 {
-                return Err(io::Error::other("the router returned too few results"));
+            if may_overlap && in_flight.submit(&mut execution).await {
+                let batch_bytes = &mut replier.pipeline.batch_bytes;
+                batch_bytes.push(replier.transport.pending_request_bytes - batch_bytes.iter().sum::<usize>());
+                return Ok(());
             }
-            transport.pending_reply_bytes = results.iter().flatten().map(Outcome::size).sum();
-
-            // Publish the messages whose preceding transactions have completed.
-            let mut receivers = Vec::new();
-            if has_messages {
-                transport.charge_output();
-                let message = |pending: &PendingReply| {
-                    if let PendingReply::Publish(message) = pending { Some(message.clone()) } else { None }
-                };
-                let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
-                receivers = Box::pin(session.node.push.publish(caller, messages)).await;
-            }
-
-            // Match the results with their requests, and write the replies in order.
-            let mut results = results.into_iter();
-            let mut receivers = receivers.into_iter();
-            let elapsed = started.elapsed();
-            let mut answered = 0;
-            let mut failures = Vec::new();
-            for pending in pipeline.pending_replies.drain(..count) {
-                let is_exec = matches!(pending, PendingReply::Exec(_));
-                let reply = match pending {
-                    PendingReply::Command => {
-                        results.next().map(|result| or_error(result.map(Outcome::into_reply)))
-                    }
-                    PendingReply::Exec(replies) => {
-                        results.next().map(|result| replies.finish(result).unwrap_or_else(Reply::Error))
-                    }
-                    PendingReply::Versions(check) => {
-                        let outcome = results.next().and_then(Result::ok);
-                        if let Some(tracking) = tracking {
-                            tracking.confirm(&check, outcome);
-                        }
-                        continue;
-                    }
-                    PendingReply::Publish(_) => receivers
-                        .next()
-                        .map(|count| or_error(count.map(|count| Reply::Integer(count as i64)))),
-                    PendingReply::Ready(reply) => Some(reply),
-                };
-                let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
-                if let Some(error) = error_of(&reply, is_exec) {
-                    if session.hangs_up_instead_of(error) {
-                        journal.record_failure(session, elapsed, error);
-                        return Err(transport.hang_up());
-                    }
-                    failures.push((answered, error.clone()));
+            if in_flight.is_empty() {
+                replier.answer_next(&mut execution, Cost::default(), Instant::now()).await?;
+                if execution.is_done() {
+                    return Ok(());
                 }
-                answered += 1;
-                if send_replies && !transport.try_write_reply(&reply) {
-                    transport.write_reply(reply, session.resp3, Some(caller)).await?;
-                }
+                tokio::task::yield_now().await;
+            } else {
+                Box::pin(replier.answer_all(in_flight)).await?;
             }
-            if answered > 0 {
-                journal.record(
-                    session,
-                    Execution { count: answered, duration_us: micros(elapsed), cost: &cost },
-                    &failures,
-                );
-            }
-            transport.pending_reply_bytes = 0;
-            if pipeline.is_empty() {
-                break;
-            }
-            // Send these replies now, because the next ones may take a while.
-            transport.write_now().transpose()?;
-            transport.charge_output();
-            tokio::task::yield_now().await;
             session.check_token_unchanged()?;
         }
-        pipeline.pending_replies.shrink_to(IDLE_CAPACITY);
-        transport.pending_request_bytes = 0;
-        if !transport.parser.buffer.is_empty() {
+    }
+
+    /// Releases the memory of a pipeline whose requests have all been answered.
+    async fn end_pipeline(&mut self) {
+        debug_assert!(self.pipeline.is_empty() && self.in_flight.is_empty());
+        self.pipeline.pending_replies.shrink_to(IDLE_CAPACITY);
+        self.pipeline.has_messages = false;
+        self.transport.pending_request_bytes = 0;
+        if !self.transport.parser.buffer.is_empty() {
             tokio::task::yield_now().await;
+        }
+    }
+
+    fn replier(&mut self, send_replies: bool) -> (Replier<'_>, &mut InFlight) {
+        let Client { session, transport, pipeline, in_flight, tracking, journal, active_at, .. } = self;
+        let tracking = tracking.as_deref_mut();
+        (Replier { session, transport, pipeline, tracking, journal, active_at, send_replies }, in_flight)
+    }
+}
+
+/// The parts of a client that turn the results of its pipeline into replies.
+struct Replier<'a> {
+    session: &'a Session,
+    transport: &'a mut Transport,
+    pipeline: &'a mut Pipeline,
+    tracking: Option<&'a mut ActiveTracking>,
+    journal: &'a mut Journal,
+    active_at: &'a mut Option<Instant>,
+    send_replies: bool,
+}
+
+impl Replier<'_> {
+    /// Answers all batches in flight.
+    async fn answer_all(&mut self, in_flight: &mut InFlight) -> io::Result<()> {
+        while let Some(submitted_at) = in_flight.oldest_submitted_at() {
+            if unless_abandoned(in_flight.wait(false), self.transport, submitted_at).await.is_none() {
+                return Err(self.abandon(submitted_at));
+            }
+            self.answer_oldest(in_flight).await?;
         }
         Ok(())
     }
+
+    /// Answers the oldest batch, which has its response. If that batch was interrupted, this also answers all others.
+    async fn answer_oldest(&mut self, in_flight: &mut InFlight) -> io::Result<()> {
+        let session = self.session;
+        let router = &session.node.router;
+        let mut was_interrupted = false;
+        while let Some(started) = in_flight.oldest_submitted_at()
+            && let Some(finished) = in_flight.take_oldest(router, session.options()).await
+        {
+            *self.active_at = Some(started);
+            match finished {
+                Finished::Committed { results, cost } => {
+                    // A client that does not read must not hold back the messages and the memory of the later batches.
+                    let mut answering = pin!(self.answer(results, &cost, started));
+                    match poll_once(answering.as_mut()).await {
+                        Some(answered) => answered?,
+                        None => {
+                            Box::pin(in_flight.complete_all(router)).await;
+                            answering.await?;
+                        }
+                    }
+                }
+                Finished::Interrupted { rest, cost } => {
+                    was_interrupted = true;
+                    Box::pin(self.answer_rest(*rest, cost, started)).await?;
+                }
+            }
+            self.transport.pending_request_bytes -= self.pipeline.batch_bytes.remove(0);
+            in_flight.restart_timeout();
+            if !was_interrupted {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes and answers what remains of a batch that has cost `cost` since `started`.
+    async fn answer_rest(
+        &mut self,
+        mut rest: router::Pipeline<'_>,
+        cost: Cost,
+        started: Instant,
+    ) -> io::Result<()> {
+        self.answer_next(&mut rest, cost, started).await?;
+        while !rest.is_done() {
+            tokio::task::yield_now().await;
+            self.session.check_token_unchanged()?;
+            self.answer_next(&mut rest, Cost::default(), Instant::now()).await?;
+        }
+        if self.pipeline.is_empty() { Ok(()) } else { self.session.check_token_unchanged() }
+    }
+
+    /// Waits for the next results of `execution`, which may cover only a part of it, and answers their requests.
+    async fn answer_next(
+        &mut self,
+        execution: &mut router::Pipeline<'_>,
+        mut cost: Cost,
+        started: Instant,
+    ) -> io::Result<()> {
+        *self.active_at = Some(started);
+        let results =
+            unless_abandoned(metered(&mut cost, pin!(execution.next())), self.transport, started).await;
+        let Some(results) = results else { return Err(self.abandon(started)) };
+        self.answer(results.unwrap_or_default(), &cost, started).await
+    }
+
+    /// Returns the error with which the connection ends because the client has gone.
+    fn abandon(&mut self, started: Instant) -> io::Error {
+        self.journal.record_failure(self.session, started.elapsed(), &ABANDONED);
+        io::ErrorKind::ConnectionAborted.into()
+    }
+
+    /// Answers the leading requests with the `results` of their transactions.
+    async fn answer(
+        &mut self,
+        results: Vec<Result<Outcome>>,
+        cost: &Cost,
+        started: Instant,
+    ) -> io::Result<()> {
+        let Replier { session, transport, pipeline, tracking, journal, .. } = self;
+        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
+        let count = pipeline.answerable(results.len());
+        if count == 0 {
+            return Err(io::Error::other("the router returned too few results"));
+        }
+        transport.pending_reply_bytes = results.iter().flatten().map(Outcome::size).sum();
+
+        // Publish the messages whose preceding transactions have completed.
+        let mut receivers = Vec::new();
+        if pipeline.has_messages {
+            transport.charge_output();
+            let message = |pending: &PendingReply| {
+                if let PendingReply::Publish(message) = pending { Some(message.clone()) } else { None }
+            };
+            let messages = pipeline.pending_replies.iter().take(count).filter_map(message).collect();
+            receivers = Box::pin(session.node.push.publish(caller, messages)).await;
+        }
+
+        // Match the results with their requests, and write the replies in order.
+        let mut results = results.into_iter();
+        let mut receivers = receivers.into_iter();
+        let elapsed = started.elapsed();
+        let mut answered = 0;
+        let mut failures = Vec::new();
+        for pending in pipeline.pending_replies.drain(..count) {
+            let is_exec = matches!(pending, PendingReply::Exec(_));
+            let reply = match pending {
+                PendingReply::Command => {
+                    results.next().map(|result| or_error(result.map(Outcome::into_reply)))
+                }
+                PendingReply::Exec(replies) => {
+                    results.next().map(|result| replies.finish(result).unwrap_or_else(Reply::Error))
+                }
+                PendingReply::Versions(check) => {
+                    let outcome = results.next().and_then(Result::ok);
+                    if let Some(tracking) = tracking {
+                        tracking.confirm(&check, outcome);
+                    }
+                    continue;
+                }
+                PendingReply::Publish(_) => {
+                    receivers.next().map(|count| or_error(count.map(|count| Reply::Integer(count as i64))))
+                }
+                PendingReply::Ready(reply) => Some(reply),
+            };
+            let reply = reply.ok_or(io::ErrorKind::UnexpectedEof)?;
+            if let Some(error) = error_of(&reply, is_exec) {
+                if session.hangs_up_instead_of(error) {
+                    journal.record_failure(session, elapsed, error);
+                    return Err(transport.hang_up());
+                }
+                failures.push((answered, error.clone()));
+            }
+            answered += 1;
+            if self.send_replies && !transport.try_write_reply(&reply) {
+                transport.write_reply(reply, session.resp3, Some(caller)).await?;
+            }
+        }
+        if answered > 0 {
+            journal.record(
+                session,
+                Execution { count: answered, duration_us: micros(elapsed), cost },
+                &failures,
+            );
+        }
+        transport.pending_reply_bytes = 0;
+
+        // Send these replies now if others are pending, because those may take a while.
+        if !pipeline.is_empty() {
+            transport.write_now().transpose()?;
+            transport.charge_output();
+        }
+        Ok(())
+    }
+
+    /// Answers all requests without executing any.
+    async fn fail_for_lack_of_memory(&mut self) -> io::Result<()> {
+        self.journal.record_failure(self.session, Duration::ZERO, &NO_MEMORY);
+        for pending in self.pipeline.pending_replies.drain(..) {
+            match pending {
+                PendingReply::Versions(check) => {
+                    if let Some(tracking) = &mut self.tracking {
+                        tracking.confirm(&check, None);
+                    }
+                }
+                _ if !self.send_replies => {}
+                PendingReply::Ready(reply) => {
+                    self.transport.write_reply(reply, self.session.resp3, None).await?
+                }
+                PendingReply::Command | PendingReply::Exec(_) | PendingReply::Publish(_) => {
+                    self.transport.write_error(&NO_MEMORY.text());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the output of `future` if it is ready.
+fn poll_once<F: Future + Unpin>(mut future: F) -> impl Future<Output = Option<F::Output>> {
+    poll_fn(move |context| match Pin::new(&mut future).poll(context) {
+        Poll::Ready(output) => Poll::Ready(Some(output)),
+        Poll::Pending => Poll::Ready(None),
+    })
 }
 
 fn or_error(result: Result<Reply>) -> Reply {

@@ -133,7 +133,8 @@ impl Leader {
             return;
         }
         let now = self.now_us / 1000;
-        let cutoff = Cutoff { now, margin: 200, min_deadline: self.min_deadline, is_cancelled: &|_| false };
+        let cutoff =
+            Cutoff { now, term: 1, margin: 200, min_deadline: self.min_deadline, is_cancelled: &|_| false };
         let elapsed_us = &Cell::new(0);
         let mut batch =
             Batch { applications: &self.applications, services: &mut self.services, elapsed_us, price_us: 0 };
