@@ -8,17 +8,22 @@
 //! take a minute to repay, and the application must be able to renew its locks meanwhile.
 //!
 //! A fair queue alone is not enough. Most clients wait for each reply before they write again, so they would get one request
-//! for every batch or long transaction of a busy neighbor. The leader therefore stays idle for one share of the time while an
-//! account that needs little has written recently. If all accounts are overdrawn, debt is forgiven until one is not. An
-//! application that is alone therefore never waits.
+//! for every batch or long transaction of a busy neighbor. An account therefore *competes* not only while it has requests,
+//! but also for [`RESERVED_MS`] after each reply, and the leader stays idle for one share of that time. A client that writes
+//! again at once keeps its share, and one that writes ten times a second reserves a small part of the time. The latter is
+//! protected by short batches, for as long as it has written recently.
+//!
+//! If all competing accounts are overdrawn, debt is forgiven until one is not. An application that is alone therefore never waits.
 
 use crate::replica::machine::Account;
 use std::collections::BTreeMap;
 
 /// The debt up to which an account does not wait. It covers ordinary bursts.
 const ALLOWANCE_US: u64 = 10_000;
-/// An account takes part for this many milliseconds after the last request of a client.
+/// The others take short turns for this many milliseconds after the last request of an account's client.
 const RECENT_MS: u64 = 250;
+/// An account competes for this many milliseconds after a reply, so that its client has time to send the next request.
+const RESERVED_MS: u64 = 15;
 /// An account whose requests have not moved for this many milliseconds could use a whole share.
 const STARVED_MS: u64 = 5;
 /// Reports average over about this many milliseconds.
@@ -47,6 +52,10 @@ struct Balance {
     waiting_since: u64,
     /// The end of [`RECENT_MS`].
     active_until: u64,
+    /// The end of [`RESERVED_MS`].
+    reserved_until: u64,
+    /// Whether a client's request is in the batch that is being evaluated.
+    is_in_batch: bool,
     is_live: bool,
     /// The time that it was charged, and the time for which it was overdrawn beside others, since the last report.
     charged_us: u64,
@@ -67,6 +76,10 @@ impl Balance {
         let for_short_us = self.short_debt_us.min(amount_us - for_long_us);
         self.short_debt_us -= for_short_us;
         self.long_debt_us = self.long_debt_us.saturating_sub(amount_us - for_short_us);
+    }
+
+    fn competes(&self, now: u64) -> bool {
+        self.is_overdrawn() || self.waiting > 0 || self.is_in_batch || now < self.reserved_until
     }
 
     fn wants_whole_share(&self, now: u64) -> bool {
@@ -91,6 +104,8 @@ pub struct Accounts {
     running: Option<Account>,
     max_debt_us: u64,
     now: u64,
+    /// How long the last entry took to commit.
+    pub commit_latency: u64,
     usage: BTreeMap<Account, Usage>,
     reported_at: u64,
 }
@@ -103,6 +118,7 @@ impl Default for Accounts {
             running: None,
             max_debt_us: 0,
             now: 0,
+            commit_latency: 0,
             usage: BTreeMap::new(),
             reported_at: 0,
         }
@@ -142,6 +158,11 @@ impl Accounts {
         self.live.len() > 1
     }
 
+    /// Whether a batch that has cost this much should end, so that the next request of a neighbor does not wait for long.
+    pub fn ends_batch(&self, cost_us: u64) -> bool {
+        self.is_contended() && cost_us > ALLOWANCE_US
+    }
+
     /// Records that a request has joined the queue.
     pub fn enqueue(&mut self, account: Account, now: u64) {
         let balance = self.open(account);
@@ -159,6 +180,7 @@ impl Accounts {
         balance.waiting_since = now;
         if is_from_client {
             balance.active_until = balance.active_until.max(now + RECENT_MS);
+            balance.is_in_batch = true;
         }
     }
 
@@ -185,6 +207,11 @@ impl Accounts {
     /// Makes `account` pay for all time until [`Accounts::end_long`].
     pub fn begin_long(&mut self, account: Account) {
         self.running = Some(account);
+        // No short batch protects a neighbor from this, however rarely that writes.
+        for account in &self.live {
+            let balance = &mut self.balances[usize::from(account.0)];
+            balance.reserved_until = balance.reserved_until.max(balance.active_until);
+        }
     }
 
     /// Ends the long transaction that began at `started`, and charges `price_us` for its effects.
@@ -196,6 +223,7 @@ impl Accounts {
         for account in self.live.iter().filter(|account| **account != payer) {
             let balance = &mut self.balances[usize::from(account.0)];
             balance.active_until = balance.active_until.max(until);
+            balance.reserved_until = balance.reserved_until.max(until);
         }
     }
 
@@ -212,9 +240,18 @@ impl Accounts {
             self.charge_long(account, elapsed_us);
         }
 
+        // The last batch has been evaluated, so its replies follow after one commit.
+        let reserved_until = now + RECENT_MS.min(self.commit_latency + RESERVED_MS);
+        for account in &self.live {
+            let balance = &mut self.balances[usize::from(account.0)];
+            if std::mem::take(&mut balance.is_in_batch) {
+                balance.reserved_until = balance.reserved_until.max(reserved_until);
+            }
+        }
+
         // The accounts that need little have one share among them, but each may use that much.
-        let busy = self.live.iter().filter(|account| self.balance(**account).wants_whole_share(now)).count();
-        let shares = (busy.max(1) + 1).min(self.live.len()).max(1);
+        let busy = self.competitors().filter(|balance| balance.wants_whole_share(now)).count();
+        let shares = (busy.max(1) + 1).min(self.competitors().count()).max(1);
         let repayment_us = elapsed_us / shares as u64;
         let is_contended = self.is_contended();
         self.live.retain(|account| {
@@ -223,15 +260,19 @@ impl Accounts {
                 balance.overdrawn_us += elapsed_us;
             }
             balance.repay(repayment_us);
-            balance.is_live = balance.debt_us() > 0 || balance.waiting > 0 || now < balance.active_until;
+            balance.is_live = balance.debt_us() > 0 || balance.competes(now) || now < balance.active_until;
             balance.is_live
         });
         self.forgive();
     }
 
-    /// Lowers all debts equally if all accounts are overdrawn, because nobody would gain from an idle leader.
+    fn competitors(&self) -> impl Iterator<Item = &Balance> {
+        self.live.iter().map(|account| self.balance(*account)).filter(|balance| balance.competes(self.now))
+    }
+
+    /// Lowers all debts equally if all competitors are overdrawn, because nobody would gain from an idle leader.
     fn forgive(&mut self) {
-        let least_us = self.live.iter().map(|account| self.balance(*account).debt_us()).min().unwrap_or(0);
+        let least_us = self.competitors().map(Balance::debt_us).min().unwrap_or(0);
         let excess_us = least_us.saturating_sub(ALLOWANCE_US);
         for account in &self.live {
             self.balances[usize::from(account.0)].repay(excess_us);

@@ -455,7 +455,7 @@ impl<M: StateMachine> FairQueue<M> {
                     queued.abandoned_us += duration_us;
                     self.push_to(if effort == Effort::Light { HEAVY } else { LONG }, queued, rejected);
                 }
-                is_closed |= batch.is_full();
+                is_closed |= batch.is_full() || self.accounts.ends_batch(finished_us + total_price_us);
             }
             let lane = &mut self.lanes[lane];
             lane.forget_idle_flows();

@@ -145,6 +145,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
         // Requests do not time out while the group is merely busy or throttled, or while they wait for their share.
+        self.queue.accounts.commit_latency = self.commit_latency;
         self.queue.accounts.advance(now, self.machine.max_evaluation_us());
         let is_peer_throttled = now < self.peer_throttled_until;
         if self.is_busy()

@@ -216,6 +216,15 @@ fn neighbor_that_writes_rarely_does_not_wait_for_a_long_transaction_each_time() 
 }
 
 #[test]
+fn quiet_neighbor_takes_little_time_and_waits_for_short_batches() {
+    let bulk = Application { clients: 50, evaluation_us: 200, price_us: 800, pause_us: 0 };
+    let quiet = Application { pause_us: 100_000, ..MODEST };
+    let leader = Leader::run(&[bulk, quiet]);
+    assert!(leader.services[0].time_us >= DURATION_US / 100 * 85, "{:?}", leader.services);
+    assert!(leader.services[1].replies >= DURATION_US / (quiet.pause_us + BATCH_US), "{:?}", leader.services);
+}
+
+#[test]
 fn application_can_renew_its_locks_while_it_pays_for_a_long_transaction() {
     let mut accounts = Accounts::default();
     let neighbors = [1, 2, 3, 4, 5].map(Account);
