@@ -417,7 +417,7 @@ impl Client {
                     if may_read && self.transport.read_now() {
                         self.publish_progress(self.journal.last_name);
                     } else {
-                        self.execute_pipeline_until_input().await?;
+                        self.execute_pipeline_until_input(has_answered).await?;
                     }
                 }
                 Ok(false) => {
@@ -445,9 +445,10 @@ impl Client {
     /// `false` whenever [`Client::run`] has something to do. `has_answered` says whether this call has written a reply.
     fn may_read_on(&mut self, has_answered: bool) -> bool {
         let Client { session, transport, .. } = self;
+        // Pushes are delivered, and an offloaded connection returns to its thread, only between two calls.
         let has_pushes =
             self.subscriber.is_some() || self.tracking.is_some() || self.listing.inbox.is_pending();
-        if transport.end_of_input || has_pushes && has_answered {
+        if transport.end_of_input || has_answered && (has_pushes || transport.parser.is_offloaded) {
             return false;
         }
         if session.node.is_stopping() || session.node.is_cut_off() {

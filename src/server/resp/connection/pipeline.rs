@@ -140,7 +140,8 @@ impl Client {
     }
 
     /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be submitted.
-    pub(super) async fn execute_pipeline_until_input(&mut self) -> io::Result<()> {
+    /// `has_answered` is that of [`Client::may_read_on`].
+    pub(super) async fn execute_pipeline_until_input(&mut self, mut has_answered: bool) -> io::Result<()> {
         self.submit_or_execute(true).await?;
         while let Some(submitted_at) = self.in_flight.oldest_submitted_at() {
             // Most clients send nothing until they have their replies.
@@ -149,7 +150,7 @@ impl Client {
                 Either::Right(_)
             );
             if has_input {
-                let wants_room = self.may_read_on(true);
+                let wants_room = self.may_read_on(has_answered);
                 let waiting = self.in_flight.wait(wants_room);
                 match unless_abandoned(waiting, &mut self.transport, submitted_at).await {
                     Some(Progress::Room) => return Ok(()),
@@ -159,6 +160,7 @@ impl Client {
             }
             let (mut replier, in_flight) = self.replier(true);
             replier.answer_oldest(in_flight).await?;
+            has_answered = true;
         }
         self.end_pipeline().await;
         Ok(())
