@@ -11,6 +11,7 @@ mod one_address;
 mod quorum_loss;
 mod replica_failures;
 mod rolling_restart;
+mod shared_connection;
 mod slow_nodes;
 mod unresponsive_owner;
 mod wall_clock_jumps;
