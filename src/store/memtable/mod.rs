@@ -60,8 +60,8 @@ pub struct Memtable {
     /// Held during a drain, so that batches reach the state in order. The value is a weak reference to the
     /// [`Layers::base`] that the last drain replaced.
     draining: Mutex<Option<Weak<dyn View>>>,
-    /// Whether a background drain has been requested but has not started yet.
-    drain_requested: AtomicBool,
+    /// Counts up when a background drain is requested, and when any drain then starts. It is odd in between.
+    drain_request: AtomicU64,
     /// Whether the writer is waiting for a drain, which must then copy no values.
     is_writer_stalled: AtomicBool,
     /// The own values of the active table. Must be locked after `layers`.
@@ -142,7 +142,7 @@ impl Memtable {
             layers: RwLock::new(Arc::new(layers)),
             rotations: AtomicU64::new(0),
             draining: Mutex::default(),
-            drain_requested: AtomicBool::new(false),
+            drain_request: AtomicU64::new(0),
             is_writer_stalled: AtomicBool::new(false),
             own_values: Mutex::new(OwnValues::from(floor)),
             limit,
@@ -158,7 +158,9 @@ impl Memtable {
     }
 
     fn drain_locked(&self, replaced_base: &mut Option<Weak<dyn View>>) -> Result<()> {
-        self.drain_requested.store(false, SeqCst);
+        if self.is_drain_requested() {
+            self.drain_request.fetch_add(1, SeqCst);
+        }
         // Only a drain replaces the layers, so this copy stays current.
         let mut layers = Layers::clone(&self.layers.read());
         let mut own_values = None;
@@ -241,12 +243,26 @@ impl Memtable {
 
     /// Starts a drain in the background, unless one has been requested already.
     fn request_drain(&self) {
-        if !self.drain_requested.swap(true, SeqCst)
+        let previous = self.drain_request.fetch_or(1, SeqCst);
+        if previous.is_multiple_of(2)
             && let Some(this) = self.this.upgrade()
         {
-            // The state latches any error, and the next write reports it.
-            (self.spawn)(Box::new(move || drop(this.drain())));
+            (self.spawn)(Box::new(move || this.drain_on_request(previous + 1)));
         }
+    }
+
+    /// Drains, unless a flush has served `request` meanwhile. Otherwise each flush would leave one more thread waiting for
+    /// its turn, and the next flush would wait behind all of them.
+    fn drain_on_request(&self, request: u64) {
+        let mut replaced_base = self.draining.lock();
+        if self.drain_request.load(SeqCst) == request {
+            // The state latches any error, and the next write reports it.
+            let _ = self.drain_locked(&mut replaced_base);
+        }
+    }
+
+    fn is_drain_requested(&self) -> bool {
+        !self.drain_request.load(SeqCst).is_multiple_of(2)
     }
 }
 
@@ -311,7 +327,7 @@ impl State for Memtable {
     }
 
     fn write_backlog(&self) -> usize {
-        if !self.drain_requested.load(SeqCst) {
+        if !self.is_drain_requested() {
             return 0;
         }
         let layers = self.layers.read();

@@ -215,3 +215,20 @@ fn last_view_of_a_large_table_does_not_free_it() {
     assert!(value.is_unique());
     assert_eq!(live_tables(), 1);
 }
+
+#[test]
+fn drain_that_a_flush_has_overtaken_does_nothing() {
+    type Task = Box<dyn FnOnce() + Send>;
+    static TASKS: Mutex<Vec<Task>> = Mutex::new(Vec::new());
+    let state = disk().open().1.live();
+    let memtable = Memtable::new(state.clone(), 1000, |task| TASKS.lock().push(task));
+    let put = |row: u8, size: usize| {
+        memtable.write(&WriteBatch { changes: vec![(vec![2, row], Some(vec![0; size]))] })
+    };
+    put(1, 1000).unwrap();
+    memtable.flush().unwrap();
+    put(2, 1).unwrap();
+    let task = TASKS.lock().remove(0);
+    task();
+    assert_eq!(state.get(&[2, 2]).unwrap(), None);
+}
