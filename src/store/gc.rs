@@ -152,12 +152,8 @@ pub fn collect(
     let mut reclaimed = false;
     loop {
         let values = state.value_log();
+        values.retire_unreferenced(first_segment);
         let mut files = values.gc_candidates(first_segment, install_count)?;
-        let unreferenced = values.unreferenced_segments(&files);
-        if !unreferenced.is_empty() {
-            files.retain(|file, _| !unreferenced.contains(file));
-            values.retire(unreferenced);
-        }
         values.delete_unpinned(stopped);
         // Small values are stored inline, so even recently written files may contain nothing live.
         let total = files.values().sum::<u64>();

@@ -68,8 +68,9 @@ struct Files {
     unpinned: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
-    /// The first segment created since startup. `referenced` is complete only for this and later segments.
-    first_new_segment: u32,
+    /// The first segment that [`ValueLog::retire_unreferenced`] has not looked at. It starts with the first segment created since
+    /// startup, because `referenced` is not complete for the older ones.
+    first_unchecked_segment: u32,
     /// See [`ValueLog::mark_referenced`].
     referenced: BTreeSet<u32>,
     /// See [`ValueLog::last_gc_scan`].
@@ -137,9 +138,9 @@ impl ValueLog {
         let names = disk.list().map_err(|cause| disk_error(&*disk, "read", "", cause))?;
         let numbers = || names.iter().filter_map(|name| parse_file_name(name));
         let next = numbers().max().unwrap_or_default().max(VALUE_FILE_BASE) + 1;
-        let first_new_segment =
+        let first_unchecked_segment =
             numbers().filter(|number| *number < VALUE_FILE_BASE).max().unwrap_or_default() + 1;
-        let files = Arc::new(Mutex::new(Files { next, first_new_segment, ..Files::default() }));
+        let files = Arc::new(Mutex::new(Files { next, first_unchecked_segment, ..Files::default() }));
         let epoch = Epoch::new(files.clone());
         Ok(ValueLog {
             disk,
@@ -352,15 +353,21 @@ impl ValueLog {
         self.room_for_runs.load(Ordering::Relaxed)
     }
 
-    /// Returns the segments in `files` that the index has never referenced, because all their values are inline, were
-    /// overwritten in the write buffer, or were copied into a run. They can be deleted without scanning the index.
-    pub(super) fn unreferenced_segments(&self, files: &BTreeMap<u32, u64>) -> Vec<u32> {
-        let tracked = self.files.lock();
-        files
-            .range(tracked.first_new_segment..VALUE_FILE_BASE)
-            .map(|(number, _)| *number)
-            .filter(|number| !tracked.referenced.contains(number))
-            .collect()
+    /// Retires the segments below `first_segment` that the index has never referenced, because all their values are inline, were
+    /// overwritten in the write buffer, or were copied into a run. That needs no scan of the index, and does no I/O.
+    ///
+    /// `first_segment` is the oldest segment that the Raft log still needs.
+    pub fn retire_unreferenced(&self, first_segment: u32) {
+        let mut files = self.files.lock();
+        let released = files.first_unchecked_segment..first_segment;
+        let unreferenced: Vec<u32> = released.filter(|number| !files.referenced.contains(number)).collect();
+        files.first_unchecked_segment = files.first_unchecked_segment.max(first_segment);
+        // Garbage collection must not list them in between, or they would be deleted twice.
+        files.retired.extend(&unreferenced);
+        drop(files);
+        if !unreferenced.is_empty() {
+            self.retire(unreferenced);
+        }
     }
 
     pub(super) fn last_gc_scan(&self) -> GcScan {

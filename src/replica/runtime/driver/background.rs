@@ -293,6 +293,8 @@ where
     pub(super) fn delete_unpinned_files(&mut self) -> bool {
         let deletion = &mut self.reclaimer.deletion;
         let state = self.member.state();
+        // Sorted runs free a segment for each one that is written. Those must not wait for a long pass of GC to end.
+        state.value_log().retire_unreferenced(self.member.core().log().first_segment());
         deletion.poll();
         if deletion.running.is_none() && state.value_log().has_unpinned_files() {
             let shared = self.inbox.shared.clone();
