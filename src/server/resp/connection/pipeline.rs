@@ -139,10 +139,13 @@ impl Client {
         Ok(())
     }
 
-    /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be submitted.
-    /// `has_answered` is that of [`Client::may_read_on`].
+    /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be submitted, or if
+    /// reads have waited for the last batch. `has_answered` is that of [`Client::may_read_on`].
     pub(super) async fn execute_pipeline_until_input(&mut self, mut has_answered: bool) -> io::Result<()> {
-        self.submit_or_execute(true).await?;
+        // Reads wait for the batches in flight. If a write arrives meanwhile, they all become the next batch.
+        if self.in_flight.is_empty() || !self.pipeline.transactions.iter().all(Transaction::is_read_only) {
+            self.submit_or_execute(true).await?;
+        }
         while let Some(submitted_at) = self.in_flight.oldest_submitted_at() {
             // Most clients send nothing until they have their replies.
             let has_input = matches!(
@@ -161,6 +164,9 @@ impl Client {
             let (mut replier, in_flight) = self.replier(true);
             replier.answer_oldest(in_flight).await?;
             has_answered = true;
+        }
+        if !self.pipeline.is_empty() {
+            return self.session.check_token_unchanged();
         }
         self.end_pipeline().await;
         Ok(())
