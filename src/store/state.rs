@@ -218,6 +218,15 @@ pub trait State: Send + Sync {
     }
 }
 
+/// Returns the contents of a row that is held in memory, for a reader.
+///
+/// A short row is copied. Sharing it would update a reference count, which is an allocation of its own and rarely in the
+/// processor's cache. That took a tenth of the time of a pipelined `GET`.
+pub(super) fn share_row(contents: &Bytes) -> Bytes {
+    const MAX_COPIED_SIZE: usize = 512;
+    if contents.len() <= MAX_COPIED_SIZE { Bytes::copy_from_slice(contents) } else { contents.clone() }
+}
+
 /// A point-in-time view of a generation, unaffected by later writes and by a switch to another generation.
 /// All methods may be called from any thread, and return the same errors as the methods of [`State`].
 ///

@@ -12,7 +12,7 @@ mod long_rows;
 
 use self::long_rows::{RawKeys, is_short, root_key};
 use super::bloom::BloomFilter;
-use super::state::{DiskUsage, State, View, Visitor, WriteBatch, is_successor};
+use super::state::{DiskUsage, State, View, Visitor, WriteBatch, is_successor, share_row};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys, page_cache};
 use crate::backoff::Backoff;
@@ -111,17 +111,26 @@ impl db_key::Key for RawKey<'_> {
     }
 }
 
+/// The contents of a row in the cache, which clones them for each reader.
+struct CachedRow(Bytes);
+
+impl Clone for CachedRow {
+    fn clone(&self) -> CachedRow {
+        CachedRow(share_row(&self.0))
+    }
+}
+
 /// Weighs a cached row by its size in bytes plus an estimated overhead.
 #[derive(Clone)]
 struct RowWeighter;
 
-impl Weighter<RowKey, Bytes> for RowWeighter {
-    fn weight(&self, row: &RowKey, value: &Bytes) -> u64 {
+impl Weighter<RowKey, CachedRow> for RowWeighter {
+    fn weight(&self, row: &RowKey, CachedRow(value): &CachedRow) -> u64 {
         (row.len() + value.len()) as u64 + 128
     }
 }
 
-type RowCache = quick_cache::sync::Cache<RowKey, Bytes, RowWeighter, RandomState>;
+type RowCache = quick_cache::sync::Cache<RowKey, CachedRow, RowWeighter, RandomState>;
 
 /// Creates a row cache of `size` bytes.
 fn new_row_cache(size: usize) -> Result<RowCache> {
@@ -528,7 +537,7 @@ impl State for LevelDbState {
     }
 
     fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
-        if let Some(value) = self.cache.get(row) {
+        if let Some(CachedRow(value)) = self.cache.get(row) {
             return Ok(Some(value));
         }
         if self.is_definitely_absent(row) {
@@ -537,13 +546,13 @@ impl State for LevelDbState {
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
         let timeout = page_cache::is_probing().then_some(Duration::ZERO);
         match self.cache.get_value_or_guard(&RowKey::from_slice(row), timeout) {
-            GuardResult::Value(value) => Ok(Some(value)),
+            GuardResult::Value(CachedRow(value)) => Ok(Some(value)),
             GuardResult::Timeout => Ok(self.read(row, None)?.map(Bytes::from)),
             GuardResult::Guard(guard) => {
                 let found = self.read(row, None)?.map(Bytes::from);
                 if let Some(value) = &found {
                     // A concurrent write invalidates the guard, so a stale value is never cached.
-                    let _ = guard.insert(value.clone());
+                    let _ = guard.insert(CachedRow(share_row(value)));
                 }
                 Ok(found)
             }
@@ -577,7 +586,7 @@ impl State for LevelDbState {
                     if !self.cache.contains_key(&row) {
                         self.cache.remove(&row);
                     }
-                    self.cache.insert(row, value.into());
+                    self.cache.insert(row, CachedRow(value.into()));
                 }
                 None => drop(self.cache.remove(&row)),
             }

@@ -6,7 +6,7 @@
 
 use super::SpawnFn;
 use crate::store::keys::RowKey;
-use crate::store::state::WriteBatch;
+use crate::store::state::{WriteBatch, share_row};
 use bytes::Bytes;
 use foldhash::HashMap;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -237,7 +237,7 @@ impl Table {
 
     /// Returns the state of `row` at `sequence`: `None` if it was not written, `Some(None)` if it was deleted.
     pub(super) fn get(&self, row: &[u8], sequence: Sequence) -> Option<Option<Bytes>> {
-        self.rows.read().get(row, sequence).map(Option::<&Bytes>::cloned)
+        self.rows.read().get(row, sequence).map(|value| value.map(share_row))
     }
 
     /// Returns the latest version of every row, in key order. This blocks writers, so call it only on a table
