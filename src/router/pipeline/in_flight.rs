@@ -33,7 +33,6 @@ pub struct InFlight {
 struct Batch {
     replica: Arc<Replica<Keyspace>>,
     request: Arc<Request>,
-    submitted_at: std::time::Instant,
     /// When its timeout began: at its submission, or once its predecessor was answered.
     started_at: Instant,
     /// `None` if the replica's queue was full, and once the response has arrived.
@@ -86,11 +85,6 @@ impl InFlight {
         self.batches.is_empty()
     }
 
-    /// Returns when the oldest batch was submitted.
-    pub fn oldest_submitted_at(&self) -> Option<std::time::Instant> {
-        self.batches.front().map(|batch| batch.submitted_at)
-    }
-
     /// Takes the remaining transactions of `pipeline` and submits them. Returns `false`, and takes nothing, if the pipeline
     /// must execute them itself, once nothing is in flight.
     pub async fn submit(&mut self, pipeline: &mut Pipeline<'_>) -> bool {
@@ -100,7 +94,6 @@ impl InFlight {
         };
         let router = pipeline.router;
         let request = pipeline.take_request();
-        let submitted_at = std::time::Instant::now();
         let started_at = Instant::now();
         if router.should_prefetch() {
             Box::pin(router.prefetch(&replica, &request, pipeline.options.timeout)).await;
@@ -108,15 +101,8 @@ impl InFlight {
 
         let commit = router.begin_commit(&replica, &request);
         let begun = replica.begin(Arc::clone(&request), term, started_at + pipeline.options.timeout).await;
-        let mut batch = Batch {
-            replica,
-            request,
-            submitted_at,
-            started_at,
-            submission: None,
-            commit: Some(commit),
-            response: None,
-        };
+        let mut batch =
+            Batch { replica, request, started_at, submission: None, commit: Some(commit), response: None };
         self.proposal = None;
         match begun {
             Ok((submission, proposal)) => {

@@ -925,7 +925,7 @@ mod tests {
                 panic!("the row is already cached")
             };
             state.write(&WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();
-            let _ = guard.insert("old".into());
+            let _ = guard.insert(CachedRow("old".into()));
             assert_eq!(state.get(b"a").unwrap().unwrap().len(), length);
             state.write(&WriteBatch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
         }

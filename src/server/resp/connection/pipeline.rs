@@ -53,12 +53,19 @@ pub(super) struct VersionCheck {
     pub follows_write: bool,
 }
 
+#[derive(Clone, Copy)]
+struct SubmittedBatch {
+    /// The size of its requests.
+    bytes: usize,
+    started: Instant,
+}
+
 #[derive(Default)]
 pub(super) struct Pipeline {
     /// One for each request that has not been answered, whether or not it is in flight.
     pending_replies: VecDeque<PendingReply>,
-    /// The size of the requests of each batch in flight, in bytes.
-    batch_bytes: SmallVec<[usize; 4]>,
+    /// The batches in flight, the oldest first.
+    batches: SmallVec<[SubmittedBatch; 3]>,
     /// Those that have not been submitted yet.
     transactions: Vec<Transaction>,
     /// The scripts whose sources count toward the size of `transactions`.
@@ -146,7 +153,7 @@ impl Client {
         if self.in_flight.is_empty() || !self.pipeline.transactions.iter().all(Transaction::is_read_only) {
             self.submit_or_execute(true).await?;
         }
-        while let Some(submitted_at) = self.in_flight.oldest_submitted_at() {
+        while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first() {
             // Most clients send nothing until they have their replies.
             let has_input = matches!(
                 select(pin!(self.in_flight.wait(false)), pin!(self.transport.has_input())).await,
@@ -155,10 +162,10 @@ impl Client {
             if has_input {
                 let wants_room = self.may_read_on(has_answered);
                 let waiting = self.in_flight.wait(wants_room);
-                match unless_abandoned(waiting, &mut self.transport, submitted_at).await {
+                match unless_abandoned(waiting, &mut self.transport, started).await {
                     Some(Progress::Room) => return Ok(()),
                     Some(Progress::Response) => {}
-                    None => return Err(self.replier(true).0.abandon(submitted_at)),
+                    None => return Err(self.replier(true).0.abandon(started)),
                 }
             }
             let (mut replier, in_flight) = self.replier(true);
@@ -203,13 +210,15 @@ impl Client {
         // The leading reads may be answered before the rest becomes a batch.
         let mut execution = session.node.router.pipeline(caller, transactions, session.options());
         loop {
+            let started = Instant::now();
             if may_overlap && in_flight.submit(&mut execution).await {
-                let batch_bytes = &mut replier.pipeline.batch_bytes;
-                batch_bytes.push(replier.transport.pending_request_bytes - batch_bytes.iter().sum::<usize>());
+                let earlier_bytes: usize = replier.pipeline.batches.iter().map(|batch| batch.bytes).sum();
+                let bytes = replier.transport.pending_request_bytes - earlier_bytes;
+                replier.pipeline.batches.push(SubmittedBatch { bytes, started });
                 return Ok(());
             }
             if in_flight.is_empty() {
-                replier.answer_next(&mut execution, Cost::default(), Instant::now()).await?;
+                replier.answer_next(&mut execution, Cost::default(), started).await?;
                 if execution.is_done() {
                     return Ok(());
                 }
@@ -253,9 +262,9 @@ struct Replier<'a> {
 impl Replier<'_> {
     /// Answers all batches in flight.
     async fn answer_all(&mut self, in_flight: &mut InFlight) -> io::Result<()> {
-        while let Some(submitted_at) = in_flight.oldest_submitted_at() {
-            if unless_abandoned(in_flight.wait(false), self.transport, submitted_at).await.is_none() {
-                return Err(self.abandon(submitted_at));
+        while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first() {
+            if unless_abandoned(in_flight.wait(false), self.transport, started).await.is_none() {
+                return Err(self.abandon(started));
             }
             self.answer_oldest(in_flight).await?;
         }
@@ -267,7 +276,7 @@ impl Replier<'_> {
         let session = self.session;
         let router = &session.node.router;
         let mut was_interrupted = false;
-        while let Some(started) = in_flight.oldest_submitted_at()
+        while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first()
             && let Some(finished) = in_flight.take_oldest(router, session.options()).await
         {
             *self.active_at = Some(started);
@@ -288,7 +297,7 @@ impl Replier<'_> {
                     Box::pin(self.answer_rest(*rest, cost, started)).await?;
                 }
             }
-            self.transport.pending_request_bytes -= self.pipeline.batch_bytes.remove(0);
+            self.transport.pending_request_bytes -= self.pipeline.batches.remove(0).bytes;
             in_flight.restart_timeout();
             if !was_interrupted {
                 break;
