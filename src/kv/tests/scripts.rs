@@ -24,6 +24,16 @@ pub(super) fn script(source: &str) -> Transaction {
     Transaction::single(Command::Script(Box::new(ScriptCommand::new(script, 0, vec![], vec![], false))))
 }
 
+#[test]
+fn request_carries_each_source_once() {
+    let [first, second] = ["1", "2"].map(|name| script(&name.repeat(10_000)));
+    let both = Transaction::atomic([&second, &first, &second].map(|call| call.commands[0].clone()));
+    let request = Request::new(Caller::admin(), vec![first.clone(), both, first, second]);
+    let encoded = postcard::to_allocvec(&request).unwrap();
+    assert!(encoded.len() < 21_000 && request.size().abs_diff(encoded.len()) < 100, "{}", encoded.len());
+    assert_eq!(postcard::from_bytes::<Request>(&encoded).unwrap(), request);
+}
+
 /// Runs `source` as `caller`, and returns the reply or the transaction's error as text.
 fn eval_as(group: &mut Group, caller: Caller, source: &str) -> String {
     fn show(reply: &Reply) -> String {

@@ -57,6 +57,16 @@ fn flow(flow: u64) -> RequestClass {
 }
 
 #[test]
+fn request_is_evaluated_only_in_the_term_that_it_names() {
+    let mut queue = Queue::new(QueueLimits::default());
+    for term in [1, 2] {
+        push(&mut queue, term, put("A"), RequestClass { term: Some(term), ..flow(0) });
+    }
+    assert_eq!(next_batch(&mut queue, 9), [1]);
+    assert_eq!(queue.len(), 0);
+}
+
+#[test]
 fn flows_take_turns_across_batches() {
     let mut queue = Queue::new(QueueLimits::default());
     for ticket in [10, 11, 12, 13, 20, 21, 30] {
