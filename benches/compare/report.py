@@ -95,8 +95,12 @@ def _read_table(results):
 
 def _job_table(results):
     case = results.case("cloud_jobs", "BullMQ, jobs/s")
-    rows = [[server, _throughput(case, server), _value(case, server, "p99_ms")] for server in case.columns]
-    return _table(["Server", "Jobs/s", "Adding a job: p99 (ms)"], rows)
+    fields = {"p99_ms": "Adding a job: p99 (ms)", "rounds": "Rounds of consensus per job", "cpu_us": "CPU per job (µs)"}
+    rows = [
+        [server, _throughput(case, server), *(_value(case, server, field) for field in fields)]
+        for server in case.columns
+    ]
+    return _table(["Server", "Jobs/s", *fields.values()], rows)
 
 
 def _steady_table(results):

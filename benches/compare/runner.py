@@ -202,7 +202,9 @@ class Throughput:
         if self.before:
             self.before(server)
         cpu, read = server.total(Process.cpu_seconds), server.total(Process.read_bytes)
+        entries = server.log_entries()
         outcome = self._run(self.seconds)
+        rounds = {} if entries is None else {"rounds": (server.log_entries() - entries) / outcome.requests}
         # Work that the server deferred counts toward its CPU time.
         self._settle()
         return {
@@ -210,6 +212,7 @@ class Throughput:
             "requests": outcome.requests,
             "p99_ms": outcome.p99_ms,
             **({"p50_ms": outcome.p50_ms} if outcome.p50_ms else {}),
+            **rounds,
             "cpu_us": (server.total(Process.cpu_seconds) - cpu) / outcome.requests * 1e6,
             "read_bytes": (server.total(Process.read_bytes) - read) / outcome.requests,
             "generator_cpu": outcome.generator_cpu_seconds / outcome.seconds,

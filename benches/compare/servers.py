@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from tests.harness import ROOT, call, free_port
+from tests.harness import http as get_page
 
 from . import driver
 from .system import KIB, MIB, TICK_SECONDS, Failure, Process, run
@@ -135,6 +136,10 @@ class Server:
 
         driver.drive(self.port, [requests()] * 8)
 
+    def log_entries(self):
+        """Returns how many rounds of consensus there have been, or `None` if that is unknown or there are none."""
+        return None
+
     def total(self, quantity):
         """Calls `quantity`, a `Process` method, on every process and returns the sum."""
         return sum(map(quantity, self.processes))
@@ -212,6 +217,9 @@ class Catstore(Server):
 
     def status(self):
         return json.loads(self.cli("status", "--json"))
+
+    def log_entries(self):
+        return int(re.search(rb"\ncatstore_raft_last_index (\d+)", get_page(self.port, "/metrics"))[1])
 
     def _voters(self):
         return sum(len(group["voters"]) for group in self.status()["groups"])
