@@ -2,8 +2,10 @@
 //! 0, and every acknowledged write survives the restart.
 
 use catstore_harness::http_client::{connect, encode_request, read_reply};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
+use catstore_harness::slow_faults::{set_sync_delay, with_slowable_disk};
 use catstore_harness::writers::{Load, WriteOutcome, Writer};
-use catstore_harness::{Cluster, Rng, SplitCluster, wait_until};
+use catstore_harness::{Cluster, Rng, SplitCluster, TestEnv, free_port, sleep_ms, wait_until};
 use rustix::process::Signal;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -56,6 +58,32 @@ fn every_accepted_request_gets_a_reply() {
         writers.iter_mut().for_each(|writer| writer.check(&cluster.server));
         assert_eq!(cluster.server.value("half"), None);
     }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn client_that_never_pauses_gets_a_reply_to_every_write_that_took_effect() {
+    let env = TestEnv::new();
+    let mut server = with_slowable_disk(&env, env.node_spec("server", free_port(), &[])).spawn();
+    set_sync_delay(&server, 30);
+    let mut redis = Redis::connect(server.port).unwrap();
+    let mut socket = redis.0.get_ref().try_clone().unwrap();
+    let sender = std::thread::spawn(move || {
+        while socket.write_all(&encode_command(&["INCR", "n"])).is_ok() {
+            sleep_ms(1);
+        }
+    });
+    let mut answered = 0;
+    while let Ok(Value::Integer(count)) = redis.read() {
+        answered = count;
+        if answered == 100 {
+            server.signal(Signal::TERM);
+        }
+    }
+    sender.join().unwrap();
+    assert_eq!(server.wait(Duration::from_secs(15)), 0);
+    server.restart();
+    server.assert_value("n", answered.to_string());
 }
 
 fn send_partial_request(port: u16) -> TcpStream {

@@ -223,16 +223,16 @@ impl Client {
             let inbox = self.accepts_pushes().then_some(&*self.listing.inbox);
             tokio::select! {
                 biased;
-                arrived = self.transport.transfer(max_read) => {
-                    if arrived? {
-                        self.process_input().await?;
-                    }
-                }
-                // Requests that have already arrived are still answered.
+                // This comes first, because a client may always have input. Requests that have arrived are still answered.
                 _ = async { stop.as_mut().await.is_ok() } => {
                     self.transport.parser.buffer.reserve(UNCHARGED_BYTES);
                     self.transport.read_now();
                     return self.process_input().await.map(|()| Exit::Close);
+                }
+                arrived = self.transport.transfer(max_read) => {
+                    if arrived? {
+                        self.process_input().await?;
+                    }
                 }
                 () = next_delivery(self.subscriber.as_deref()) => self.process_input().await?,
                 () = next_invalidation(inbox) => self.process_input().await?,
