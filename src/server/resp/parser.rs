@@ -33,6 +33,9 @@ pub struct Parser {
     pub is_large: bool,
     /// The unparsed input. It starts at the beginning of a request.
     pub buffer: BytesMut,
+    /// The bytes that were consumed without becoming arguments: empty requests, and the text of inline commands. The caller
+    /// resets it.
+    pub skipped_bytes: usize,
     /// The offset in `buffer` at which parsing resumes.
     position: usize,
     /// The number of arguments of the current request that have not been parsed yet.
@@ -71,7 +74,7 @@ impl Parser {
                         None => return Ok(false),
                         Some(line) => {
                             *arguments = inline(&self.buffer[line])?;
-                            self.buffer.advance(std::mem::take(&mut self.position));
+                            self.skip();
                             if arguments.is_empty() {
                                 continue;
                             }
@@ -82,7 +85,7 @@ impl Parser {
                 let Some((_, count)) = self.header("mbulk count string")? else { return Ok(false) };
                 match count {
                     Some(count) if count <= 0 => {
-                        self.buffer.advance(std::mem::take(&mut self.position));
+                        self.skip();
                         continue;
                     }
                     Some(count) if count <= max_arguments => {
@@ -151,6 +154,12 @@ impl Parser {
             }
             return Ok(true);
         }
+    }
+
+    /// Drops the input that has been parsed.
+    fn skip(&mut self) {
+        self.skipped_bytes += self.position;
+        self.buffer.advance(std::mem::take(&mut self.position));
     }
 
     /// Consumes a line such as `$3`, and returns its first byte and its number, if that is valid.

@@ -49,6 +49,8 @@ use std::time::{Duration, Instant};
 /// A connection yields to others after this many requests, or after a request that took this long. Requests that
 /// are answered locally would otherwise never yield.
 const REQUESTS_PER_TURN: u64 = 256;
+/// It also yields after skipping this much input, which counts as no request.
+const SKIPPED_BYTES_PER_TURN: usize = 512;
 /// The number of arguments for which an idle connection keeps room.
 const IDLE_ARGUMENTS: usize = 8;
 const YIELD_AFTER: Duration = Duration::from_micros(100);
@@ -351,7 +353,11 @@ impl Client {
                 break;
             }
             let is_anonymous = self.session.caller.is_none() && self.session.token.is_empty();
-            match self.transport.parser.next(is_anonymous, &mut arguments) {
+            let parsed = self.transport.parser.next(is_anonymous, &mut arguments);
+            if self.transport.parser.skipped_bytes > 0 {
+                self.account_for_skipped_input().await;
+            }
+            match parsed {
                 Ok(true) => {
                     if pause::may_be_active() {
                         Box::pin(self.wait_while_paused(&arguments)).await?;
@@ -439,6 +445,18 @@ impl Client {
             Box::pin(self.deliver_invalidations()).await?;
         }
         Ok(())
+    }
+
+    /// Makes input that was no request count toward the limits. It shares buffers with the arguments of the pipeline, which keep
+    /// it in memory.
+    async fn account_for_skipped_input(&mut self) {
+        let bytes = std::mem::take(&mut self.transport.parser.skipped_bytes);
+        if !self.pipeline.is_empty() {
+            self.transport.pending_request_bytes += bytes;
+        }
+        if bytes >= SKIPPED_BYTES_PER_TURN {
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Returns whether [`Client::process_input`] may read more input. A client can keep it reading for ever, so this is
