@@ -165,6 +165,14 @@ impl Session {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
     }
 
+    /// Returns whether the client has its permit, and neither its token nor the state of the node calls for ending its service.
+    pub(super) fn is_undisturbed(&self) -> bool {
+        !self.node.is_stopping()
+            && !self.node.is_cut_off()
+            && self.connection.is_admitted()
+            && self.check_token_unchanged().is_ok()
+    }
+
     /// Replaces the permissions. The selected number may then mean another database, or none.
     #[inline]
     pub(super) fn set_caller(&mut self, caller: Option<Caller>) {

@@ -31,6 +31,8 @@ const OUTPUT_HIGH_WATER: usize = 64 << 10;
 /// continues until [`MAX_UNSENT_BYTES`] of output are buffered, because replies are often smaller than requests.
 const LONG_PIPELINE_BYTES: usize = 1 << 20;
 const MAX_UNSENT_BYTES: usize = 16 << 20;
+/// How much input is buffered while a pipeline commits. It is the size of the next one.
+const READ_AHEAD_BYTES: usize = 1 << 20;
 /// How long a request may wait for memory, and how often it checks for some.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -330,6 +332,20 @@ impl Transport {
     pub(super) fn has_input_now(&mut self) -> impl Future<Output = bool> {
         // The task's own waker is registered next anyway. Another one would have to be replaced.
         poll_fn(|context| Poll::Ready(self.end_of_input || self.socket.poll_readable(context).is_ready()))
+    }
+
+    /// Buffers input as it arrives, until there is enough for a pipeline or memory is in demand. Cancel safe.
+    ///
+    /// The kernel holds only about 100 KB for a new connection. Without this, each round of consensus would carry that much.
+    pub(super) async fn read_ahead(&mut self) {
+        while !self.end_of_input
+            && self.parser.buffer.len() < READ_AHEAD_BYTES
+            && pools::REQUESTS.is_idle()
+            && self.charge_input()
+        {
+            self.has_input().await;
+            self.read_now();
+        }
     }
 
     /// Completes if the client disconnects. Input that arrives in the meantime is buffered.

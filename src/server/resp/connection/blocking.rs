@@ -68,7 +68,7 @@ impl Client {
         let mut reply = None;
         if self.transport.write_now().transpose().is_ok() {
             let execution = commands::await_replicas(&self.session, &args);
-            reply = unless_abandoned(execution, &mut self.transport, Instant::now()).await;
+            reply = unless_abandoned(execution, &mut self.transport, Instant::now(), None).await;
         }
         self.session.closing |= reply.is_none();
         reply.unwrap_or(Err(ABANDONED))

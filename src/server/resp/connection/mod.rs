@@ -167,17 +167,27 @@ fn size_of_request(arguments: &[Bytes]) -> usize {
 
 /// Waits for `execution`. Returns `None` if that is slow and the client disconnects. It has then given up and may
 /// retry, so a write that is still queued must not be executed.
+///
+/// With the session of a `streaming` client, the earlier replies are sent meanwhile, and the next requests are buffered.
 async fn unless_abandoned<F: Future>(
     execution: F,
     transport: &mut Transport,
     started: Instant,
+    streaming: Option<&Session>,
 ) -> Option<F::Output> {
     /// A client that closes only its sending side still gets the replies that take less than this.
     const PATIENCE: Duration = Duration::from_secs(1);
     let abandoned = async {
+        if streaming.is_some() && transport.write_now().transpose().is_err() {
+            transport.end_of_input = true;
+        }
         transport.has_input().await;
         Box::pin(async {
-            tokio::time::sleep_until((started + PATIENCE).into()).await;
+            let mut patience = pin!(tokio::time::sleep_until((started + PATIENCE).into()));
+            if streaming.is_some_and(Session::is_undisturbed) {
+                select(pin!(transport.read_ahead()), patience.as_mut()).await;
+            }
+            patience.await;
             transport.disconnected().await;
         })
         .await;
@@ -420,9 +430,10 @@ impl Client {
                 Ok(false) if !self.pipeline.is_empty() => {
                     let has_answered = self.requests - before > self.journal.unrecorded() as u64;
                     let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
-                    if may_read && self.transport.read_now() {
+                    if has_answered {
                         self.publish_progress(self.journal.last_name);
-                    } else {
+                    }
+                    if !may_read || !self.transport.read_now() {
                         self.execute_pipeline_until_input(has_answered).await?;
                     }
                 }
@@ -462,21 +473,20 @@ impl Client {
     /// Returns whether [`Client::process_input`] may read more input. A client can keep it reading for ever, so this is
     /// `false` whenever [`Client::run`] has something to do. `has_answered` says whether this call has written a reply.
     fn may_read_on(&mut self, has_answered: bool) -> bool {
-        let Client { session, transport, .. } = self;
-        // Pushes are delivered, and an offloaded connection returns to its thread, only between two calls.
+        if self.transport.end_of_input || has_answered && self.must_return_soon() || self.has_large_request()
+        {
+            return false;
+        }
+        let bytes = self.transport.pending_request_bytes + self.transport.parser.buffer.len();
+        !self.pipeline.is_full(bytes) && self.session.is_undisturbed() && self.transport.charge_input()
+    }
+
+    /// Returns whether the connection gets pushes or is offloaded. Pushes are delivered, and the thread is changed, only between
+    /// two calls of [`Client::process_input`].
+    fn must_return_soon(&self) -> bool {
         let has_pushes =
             self.subscriber.is_some() || self.tracking.is_some() || self.listing.inbox.is_pending();
-        if transport.end_of_input || has_answered && (has_pushes || transport.parser.is_offloaded) {
-            return false;
-        }
-        if session.node.is_stopping() || session.node.is_cut_off() {
-            return false;
-        }
-        if !session.connection.is_admitted() || session.check_token_unchanged().is_err() {
-            return false;
-        }
-        let bytes = transport.pending_request_bytes + transport.parser.buffer.len();
-        !self.pipeline.is_full(bytes) && !self.has_large_request() && self.transport.charge_input()
+        has_pushes || self.transport.parser.is_offloaded
     }
 
     /// Adds a request to the pipeline, or returns it if it has to wait for the pipeline or must run alone. If
@@ -777,7 +787,7 @@ impl Client {
         match spec.handler {
             Handler::Control(control) => {
                 let execution = Box::pin(self.transaction.control(&mut self.session, control, arguments));
-                let reply = unless_abandoned(execution, &mut self.transport, Instant::now()).await;
+                let reply = unless_abandoned(execution, &mut self.transport, Instant::now(), None).await;
                 self.session.closing |= reply.is_none();
                 reply.unwrap_or(Err(ABANDONED))
             }

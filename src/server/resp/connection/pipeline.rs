@@ -19,7 +19,7 @@ use crate::server::resp::session::Session;
 use crate::server::resp::transaction::ExecReplies;
 use crate::server::resp::transport::Transport;
 use crate::telemetry::latency::micros;
-use futures_util::future::{Either, select};
+use futures_util::future::{Either, join, select};
 use smallvec::SmallVec;
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -153,19 +153,22 @@ impl Client {
         if self.in_flight.is_empty() || !self.pipeline.transactions.iter().all(Transaction::is_read_only) {
             self.submit_or_execute(true).await?;
         }
+        if !self.in_flight.is_empty() {
+            self.transport.write_now().transpose()?;
+        }
+        let mut has_input = false;
         while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first() {
-            // Most clients send nothing until they have their replies.
-            let has_input = matches!(
-                select(pin!(self.in_flight.wait(false)), pin!(self.transport.has_input())).await,
-                Either::Right(_)
-            );
+            // Most clients send nothing until they have their replies. Input that was read ahead is still there after a batch.
+            if !has_input {
+                let response = pin!(self.in_flight.wait(false));
+                has_input =
+                    matches!(select(response, pin!(self.transport.has_input())).await, Either::Right(_));
+            }
             if has_input {
                 let wants_room = self.may_read_on(has_answered);
-                let waiting = self.in_flight.wait(wants_room);
-                match unless_abandoned(waiting, &mut self.transport, started).await {
-                    Some(Progress::Room) => return Ok(()),
-                    Some(Progress::Response) => {}
-                    None => return Err(self.replier(true).0.abandon(started)),
+                let (mut replier, in_flight) = self.replier(true);
+                if replier.wait_for(in_flight.wait(wants_room), started).await? == Progress::Room {
+                    return Ok(());
                 }
             }
             let (mut replier, in_flight) = self.replier(true);
@@ -242,9 +245,13 @@ impl Client {
     }
 
     fn replier(&mut self, send_replies: bool) -> (Replier<'_>, &mut InFlight) {
+        let may_stream = !self.must_return_soon();
         let Client { session, transport, pipeline, in_flight, tracking, journal, active_at, .. } = self;
         let tracking = tracking.as_deref_mut();
-        (Replier { session, transport, pipeline, tracking, journal, active_at, send_replies }, in_flight)
+        (
+            Replier { session, transport, pipeline, tracking, journal, active_at, send_replies, may_stream },
+            in_flight,
+        )
     }
 }
 
@@ -257,15 +264,15 @@ struct Replier<'a> {
     journal: &'a mut Journal,
     active_at: &'a mut Option<Instant>,
     send_replies: bool,
+    /// Whether the socket may be written and read during a commit.
+    may_stream: bool,
 }
 
 impl Replier<'_> {
     /// Answers all batches in flight.
     async fn answer_all(&mut self, in_flight: &mut InFlight) -> io::Result<()> {
         while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first() {
-            if unless_abandoned(in_flight.wait(false), self.transport, started).await.is_none() {
-                return Err(self.abandon(started));
-            }
+            self.wait_for(in_flight.wait(false), started).await?;
             self.answer_oldest(in_flight).await?;
         }
         Ok(())
@@ -286,10 +293,7 @@ impl Replier<'_> {
                     let mut answering = pin!(self.answer(results, &cost, started));
                     match poll_once(answering.as_mut()).await {
                         Some(answered) => answered?,
-                        None => {
-                            Box::pin(in_flight.complete_all(router)).await;
-                            answering.await?;
-                        }
+                        None => join(answering, Box::pin(in_flight.complete_all(router))).await.0?,
                     }
                 }
                 Finished::Interrupted { rest, cost } => {
@@ -330,16 +334,18 @@ impl Replier<'_> {
         started: Instant,
     ) -> io::Result<()> {
         *self.active_at = Some(started);
-        let results =
-            unless_abandoned(metered(&mut cost, pin!(execution.next())), self.transport, started).await;
-        let Some(results) = results else { return Err(self.abandon(started)) };
+        let results = self.wait_for(metered(&mut cost, pin!(execution.next())), started).await?;
         self.answer(results.unwrap_or_default(), &cost, started).await
     }
 
-    /// Returns the error with which the connection ends because the client has gone.
-    fn abandon(&mut self, started: Instant) -> io::Error {
-        self.journal.record_failure(self.session, started.elapsed(), &ABANDONED);
-        io::ErrorKind::ConnectionAborted.into()
+    /// Waits for `execution`, which began at `started`, and reads the next requests meanwhile. Fails if the client has gone.
+    async fn wait_for<F: Future>(&mut self, execution: F, started: Instant) -> io::Result<F::Output> {
+        let streaming = self.may_stream.then_some(self.session);
+        let output = unless_abandoned(execution, self.transport, started, streaming).await;
+        output.ok_or_else(|| {
+            self.journal.record_failure(self.session, started.elapsed(), &ABANDONED);
+            io::ErrorKind::ConnectionAborted.into()
+        })
     }
 
     /// Answers the leading requests with the `results` of their transactions.
