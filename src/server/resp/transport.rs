@@ -55,6 +55,9 @@ pub(super) struct Transport {
     pub traffic: usize,
     /// The size of the requests that were parsed but have not been executed yet, in bytes.
     pub pending_request_bytes: usize,
+    /// The most input that [`Transport::read_ahead`] has buffered. Any request that was parsed from that buffer keeps all of it
+    /// in memory, so it stays charged until the caller resets it.
+    pub read_ahead_bytes: usize,
     /// The size of the replies that are complete but not encoded yet, in bytes.
     pub pending_reply_bytes: usize,
     output: Vec<u8>,
@@ -79,6 +82,7 @@ impl Transport {
             end_of_input: false,
             traffic: 0,
             pending_request_bytes: 0,
+            read_ahead_bytes: 0,
             pending_reply_bytes: 0,
             output: Vec::new(),
             sent: 0,
@@ -114,7 +118,7 @@ impl Transport {
 
     /// Updates the memory reservation for buffered input. Returns `false` if the budget cannot cover it.
     pub(super) fn charge_input(&mut self) -> bool {
-        let bytes = self.parser.bytes() + self.pending_request_bytes;
+        let bytes = self.read_ahead_bytes.max(self.parser.bytes() + self.pending_request_bytes);
         if bytes <= UNCHARGED_BYTES {
             // An idle connection must not keep the allocation of its last large request.
             if self.input_memory.take().is_some() {
@@ -345,6 +349,7 @@ impl Transport {
         {
             self.has_input().await;
             self.read_now();
+            self.read_ahead_bytes = self.read_ahead_bytes.max(self.parser.buffer.len());
         }
     }
 

@@ -326,6 +326,7 @@ impl Client {
             }
         }
         transport.trim();
+        transport.read_ahead_bytes = 0;
         transport.charge_output();
         transport.charge_input()
     }
