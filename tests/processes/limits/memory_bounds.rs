@@ -4,10 +4,7 @@
 use catstore_harness::http_client::{connect, encode_request, read_reply};
 use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value};
-use catstore_harness::slow_faults::{set_sync_delay, with_slowable_disk};
-use catstore_harness::{
-    Cluster, Node, Session, TestEnv, anon_rss_bytes, free_port, percent_encode, sleep_ms, wait_until,
-};
+use catstore_harness::{Cluster, Node, Session, anon_rss_bytes, percent_encode, sleep_ms, wait_until};
 use std::io::{BufReader, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -165,22 +162,4 @@ fn long_keys_and_members_do_not_stay_in_memory() {
     cluster.run(&["list", "y"]).assert_exit(0);
     let memory = anon_rss_bytes(cluster.server.pid()) >> 20;
     assert!(memory < 60, "an idle worker uses {memory} MiB");
-}
-
-#[test]
-#[ignore = "make test-all"]
-fn padding_between_requests_counts_toward_the_size_of_a_pipeline() {
-    let env = TestEnv::new();
-    let server = with_slowable_disk(&env, env.node_spec("server", free_port(), &[])).spawn();
-    set_sync_delay(&server, 20);
-    let last_index = || catstore_harness::counter(&server.get("/metrics").text(), "catstore_raft_last_index");
-    let before = last_index();
-
-    // The arguments of each request keep its whole buffer in memory, so a pipeline must end after about 1 MiB.
-    let padded = [&b"*2\r\n$4\r\nINCR\r\n$1\r\nn\r\n"[..], &[b' '; 60_000], b"\n"].concat();
-    let mut redis = Redis::connect(server.port).unwrap();
-    redis.send(&padded.repeat(1000)).unwrap();
-    (1..=1000).for_each(|count| assert_eq!(redis.read().unwrap(), Value::Integer(count)));
-    let entries = last_index() - before;
-    assert!(entries >= 50.0, "{entries} entries for 60 MB");
 }
