@@ -52,8 +52,9 @@ const PREALLOCATED_FRAMES: u32 = 16;
 static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
 /// Preallocation needs this many small frames in a row. Among large ones, the zeros would only double the writes.
 const MIN_SMALL_FRAMES: u32 = 4;
-/// Entries up to this size are copied into the write buffer, which keeps at most the second size between frames.
+/// Entries up to this size are copied into the write buffer.
 const MAX_COPIED_SIZE: usize = 32 << 10;
+/// The capacity that the write buffer keeps between frames.
 const MAX_IDLE_BUFFER_SIZE: usize = 2 << 20;
 /// Read size when searching for valid frames after an invalid one.
 const SCAN_BUFFER_SIZE: usize = 1 << 20;
