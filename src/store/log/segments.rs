@@ -47,9 +47,12 @@ const EARLY_ROTATION_DIVISOR: u32 = 64;
 /// of one. A *small* frame, of up to this size, therefore writes zeros ahead. For a larger one, writing every byte twice
 /// would cost more than that.
 const SMALL_FRAME_SIZE: u32 = 256 << 10;
-/// The zeros have room for this many frames of the same size, and have at least the size of [`ZEROS`].
+/// The zeros have room for this many frames of the same size, and have at least this many bytes.
 const PREALLOCATED_FRAMES: u32 = 16;
-static ZEROS: [u8; 1 << 20] = [0; 1 << 20];
+const MIN_PREALLOCATED_SIZE: u32 = 1 << 20;
+/// The zeros are written in pieces of this size. Linux may cache each write as one large page, all of which counts as dirty
+/// again whenever a frame overwrites a part of it.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Preallocation needs this many small frames in a row. Among large ones, the zeros would only double the writes.
 const MIN_SMALL_FRAMES: u32 = 4;
 /// Entries up to this size are copied into the write buffer.
@@ -655,7 +658,7 @@ impl SegmentLog {
         if end > segment.length {
             segment.length = end;
             if self.small_frames >= MIN_SMALL_FRAMES {
-                let room = (PREALLOCATED_FRAMES * (end - offset)).max(ZEROS.len() as u32);
+                let room = (PREALLOCATED_FRAMES * (end - offset)).max(MIN_PREALLOCATED_SIZE);
                 segment.extend_with_zeros(self.segment_size.min(offset + room))?;
             }
         }
