@@ -31,7 +31,7 @@ const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between keepalives.
 const TICK: Duration = Duration::from_millis(200);
-/// The token and the cluster ID are checked again after this many ticks.
+/// The token, the recipient and the cluster ID are checked again after this many ticks.
 const RECHECK_TICKS: u64 = 5;
 /// A connection without requests is closed after this many ticks. A live client closes it much earlier.
 const IDLE_TICKS: u64 = 300;
@@ -72,6 +72,10 @@ pub trait Service {
     /// Returns the keys of the tokens that other nodes may use, or `None` if they need no token. Called every second, so
     /// that revoking a token closes its connections.
     fn keys(&self) -> Option<Vec<TokenKey>>;
+
+    /// Fails if the connection was meant for another node. Called every second, because a node that has just started does
+    /// not know the others yet, and the client would keep its connection for good.
+    fn check_recipient(&self, peer: &Peer) -> Result<()>;
 
     /// Completes when connections on `channel` should stop taking requests.
     fn stopping(&self, channel: Channel) -> impl Future<Output = ()>;
@@ -199,6 +203,7 @@ pub async fn accept<T: AsyncRead + AsyncWrite + Unpin>(
             None => None,
         };
         check_cluster(service, &peer)?;
+        service.check_recipient(&peer)?;
         if service.stopping(peer.channel).now_or_never().is_some() {
             return Err(stopping_error());
         }
@@ -531,7 +536,8 @@ where
         let is_revoked =
             self.token.is_some_and(|key| !self.service.keys().unwrap_or_default().contains(&key));
         let authenticated = if is_revoked { Err(invalid_token()) } else { Ok(()) };
-        match authenticated.and_then(|()| check_cluster(self.service, self.peer)) {
+        let addressed = authenticated.and_then(|()| self.service.check_recipient(self.peer));
+        match addressed.and_then(|()| check_cluster(self.service, self.peer)) {
             Ok(checked) => self.cluster_checked = checked,
             Err(error) => self.send_goodbye(&error),
         }

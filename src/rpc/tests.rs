@@ -46,6 +46,7 @@ struct Server {
     address: String,
     cluster: RefCell<Option<String>>,
     revoked: Cell<bool>,
+    has_other_name: Cell<bool>,
     stopping: watch::Sender<bool>,
     connections: RefCell<Vec<JoinHandle<Result<()>>>>,
     started: Cell<usize>,
@@ -60,6 +61,10 @@ impl Service for Server {
 
     fn keys(&self) -> Option<Vec<TokenKey>> {
         Some(vec![TokenKey::new(if self.revoked.get() { "other" } else { "secret" })])
+    }
+
+    fn check_recipient(&self, _: &Peer) -> Result<()> {
+        if self.has_other_name.get() { Err(Error::new(ErrorCode::Unreachable, "not me")) } else { Ok(()) }
     }
 
     async fn stopping(&self, _: Channel) {
@@ -275,6 +280,18 @@ fn the_handshake_checks_the_token_the_cluster_and_the_version() {
         server.revoked.set(true);
         until(|| server.connections.borrow().iter().all(JoinHandle::is_finished)).await;
         assert_eq!(not_sent(ping(&anonymous, &server.address).await).code(), ErrorCode::Unauthorized);
+    });
+}
+
+/// Containers that restart together can swap their IP addresses.
+#[test]
+fn busy_connection_ends_once_the_server_learns_that_it_is_another_node() {
+    run(async |server, client| {
+        ping(client, &server.address).await.unwrap();
+        server.has_other_name.set(true);
+        while ping(client, &server.address).await.is_ok() {
+            sleep(Duration::from_millis(10)).await;
+        }
     });
 }
 

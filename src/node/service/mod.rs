@@ -48,7 +48,6 @@ impl Node {
     ) {
         let mut draining = None;
         let admit = |peer: &Peer| {
-            check_recipient(self, peer)?;
             self.shared.founding.record_contact(self.address(), peer);
             draining = is_drained(peer.channel).then(|| GaugeGuard::new(&self.draining_connections));
             admit(peer)
@@ -133,6 +132,10 @@ impl rpc::Service for Service<'_> {
         self.0.options().tokens.as_ref().map(|tokens| tokens.get().admin_keys.clone())
     }
 
+    fn check_recipient(&self, peer: &Peer) -> Result<()> {
+        check_recipient(self.0, peer)
+    }
+
     async fn stopping(&self, channel: Channel) {
         if !is_drained(channel) {
             return std::future::pending().await;
@@ -186,6 +189,10 @@ impl rpc::Service for RaftService<'_> {
 
     fn keys(&self) -> Option<Vec<TokenKey>> {
         self.0.keys()
+    }
+
+    fn check_recipient(&self, peer: &Peer) -> Result<()> {
+        self.0.check_recipient(peer)
     }
 
     async fn stopping(&self, channel: Channel) {
