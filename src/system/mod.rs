@@ -1,6 +1,7 @@
 //! The operating system: memory limits, thread helpers that tolerate a failure to spawn, and all that differs between Linux
 //! and macOS. The second is supported for development only, and does without what merely makes a node faster.
 
+mod deployment;
 #[cfg(target_os = "linux")]
 mod linux;
 #[cfg(target_os = "macos")]
@@ -8,6 +9,7 @@ mod macos;
 pub mod service_manager;
 pub mod settings;
 
+pub use deployment::Deployment;
 #[cfg(target_os = "linux")]
 use linux as platform;
 #[cfg(target_os = "macos")]

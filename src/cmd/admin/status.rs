@@ -8,14 +8,13 @@ use crate::api::{
 };
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::clock::Instant;
 use crate::cluster::overview::{describe_copy, describe_critical_domains};
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cmd::exit::is_unavailable;
 use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text::{self, or_dash};
 use crate::error::{Error, ErrorCode, Result};
+use crate::system::Deployment;
 use serde_json::json;
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -26,10 +25,7 @@ const WARM_UP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a check waits for reports that may be on their way, as they are just after a node has become ready.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
-/// How often `--wait` repeats the check, and how often it says what it is waiting for.
-const WAIT_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
-const NO_BACKUP: &str = "no continuous backup, so mistakes cannot be undone; start one with `catstore backup --follow REPOSITORY`\n";
+const NO_BACKUP: &str = "no continuous backup, so mistakes cannot be undone";
 /// The number of databases in the table, and in the note on a full disk.
 const MAX_DATABASE_ROWS: usize = 20;
 const MAX_NAMED_DATABASES: usize = 3;
@@ -61,7 +57,7 @@ impl Args {
     /// Prints the status.
     pub fn run(self) -> Result<()> {
         if self.wait {
-            wait_until_healthy(&self.client)?;
+            progress::wait_for_cluster(|| check(&fetch(&self.client.connect_promptly()?)?))?;
         }
         let client = self.client.connect_promptly()?;
         if !self.watch {
@@ -86,26 +82,6 @@ impl Args {
             return if self.check { check(&status).and(written) } else { written };
         }
         output::refresh_every_second(|| fetch(&client).map(|status| render(&status)))
-    }
-}
-
-/// Waits for as long as the cluster fails the check, and says why. Fails if the options or the credentials are wrong.
-fn wait_until_healthy(args: &ClientArgs) -> Result<()> {
-    let mut next_report = Instant::now();
-    loop {
-        let error = match args.connect_promptly().and_then(|client| fetch(&client)) {
-            Ok(status) => match check(&status) {
-                Ok(()) => return Ok(()),
-                Err(error) => error,
-            },
-            Err(error) if is_unavailable(&error) => error,
-            Err(error) => return Err(error),
-        };
-        if Instant::now() >= next_report {
-            output::eprint_line(format!("waiting: {error}"));
-            next_report = Instant::now() + WAIT_REPORT_INTERVAL;
-        }
-        std::thread::sleep(WAIT_POLL_INTERVAL);
     }
 }
 
@@ -615,7 +591,9 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
         .map(|group| group.group.to_string())
         .collect();
     let Some(age_ms) = archives().flatten().map(|archive| archive.age_ms).max() else {
-        return (silent.is_empty() && archives().next().is_some()).then(|| NO_BACKUP.to_owned());
+        let advice = Deployment::current().backup_advice();
+        return (silent.is_empty() && archives().next().is_some())
+            .then(|| format!("{NO_BACKUP}; {advice}\n"));
     };
     let age = text::format_seconds(age_ms / 1000);
     let mut line = if !silent.is_empty() {
@@ -802,14 +780,16 @@ fn shortage_note(worker: &WorkerStatus, report: &WorkerReport, data: &str, missi
     );
     note += "  enlarge its disk, or free space on it; the copy then starts by itself\n";
     if report.applied > 0 {
-        let start = match worker.entry.server {
-            true => "start it again".to_owned(),
-            false => format!("start it with --replace {}", worker.argument()),
-        };
         let data = text::shell_quote(data);
-        note += &format!(
-            "  or, while its group has a leader, give up its old copy: stop it, run `find {data} -mindepth 1 -delete` there, and {start}\n"
-        );
+        let steps = if worker.entry.server {
+            Deployment::current().wipe_advice(&worker.entry.location.host, &data)
+        } else {
+            let index = worker.argument();
+            format!(
+                "stop it, run `find {data} -mindepth 1 -delete` there, and start it with --replace {index}"
+            )
+        };
+        note += &format!("  or, while its group has a leader, give up its old copy: {steps}\n");
     }
     note
 }
@@ -846,8 +826,9 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
         text.extend(
             worker.restart_command.iter().map(|restart_command| format!("  restart it: {restart_command}\n")),
         );
-        // A replacement needs a quorum.
-        if worker.entry.server && !has_advice && status.leader.is_some() {
+        // A replacement needs a quorum. A new container has the name of the old one.
+        let may_be_renamed = worker.entry.server && Deployment::current() == Deployment::Machine;
+        if may_be_renamed && !has_advice && status.leader.is_some() {
             text += &format!("  or start another with: --advertise NAME --replace {argument}\n");
         }
     } else if let Some(report) = worker.live_report() {
@@ -1056,7 +1037,7 @@ mod tests {
              GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
              \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
                 .to_owned()
-                + NO_BACKUP
+                + &format!("{NO_BACKUP}; {}\n", Deployment::current().backup_advice())
         );
     }
 

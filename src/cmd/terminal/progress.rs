@@ -2,8 +2,9 @@
 
 use super::output;
 use crate::api::{MigrationPhase, MigrationStatus, MigrationTask};
+use crate::cmd::exit::is_unavailable;
 use crate::encoding::text;
-use crate::error::{Result, RetryAdvice};
+use crate::error::{ErrorCode, Result, RetryAdvice};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use std::time::{Duration, Instant};
 
@@ -11,6 +12,8 @@ use std::time::{Duration, Instant};
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long polls may keep failing with transient errors before the command fails.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a command says what it is waiting for.
+const WAIT_REPORT_INTERVAL: Duration = Duration::from_secs(10);
 /// Transfers smaller than this do not show a progress bar.
 const MIN_BAR_BYTES: u64 = 8 << 20;
 
@@ -61,6 +64,23 @@ pub fn format_migration(status: &MigrationStatus) -> String {
     };
     let suffix = if *cancelled { ", cancelled" } else { "" };
     format!("migration {id}: group {from} to {to}, {}: {progress}{suffix}", status.subject)
+}
+
+/// Repeats `attempt` for as long as the cluster is unreachable, unavailable or degraded, and says why. Fails with any other
+/// error, such as that of a wrong token.
+pub fn wait_for_cluster<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
+    let mut next_report = Instant::now();
+    loop {
+        let error = match attempt() {
+            Err(error) if is_unavailable(&error) || error.code() == ErrorCode::Degraded => error,
+            result => return result,
+        };
+        if Instant::now() >= next_report {
+            output::eprint_line(format!("waiting: {error}"));
+            next_report = Instant::now() + WAIT_REPORT_INTERVAL;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
 }
 
 /// Calls `poll` until it returns `None`, and displays the lines that it returns in the meantime.

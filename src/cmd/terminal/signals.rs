@@ -25,11 +25,22 @@ pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
 /// calling shell sees it and stops its loop or script.
 pub fn remove_on_signal(path: &Path) -> Result<()> {
     let path = path.to_owned();
+    exit_after(move || {
+        // The file may already have been renamed.
+        let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+    })
+}
+
+/// Lets a termination signal end a command that may wait for a long time, even if it is the first process of a container.
+pub fn exit_on_signal() -> Result<()> {
+    exit_after(|| {})
+}
+
+fn exit_after(clean_up: impl FnOnce() + Send + 'static) -> Result<()> {
     let mut signals = Signals::new(termination_signals()).map_err(handler_error)?;
     let watcher = move || {
         if let Some(signal) = signals.forever().next() {
-            // The file may already have been renamed.
-            let _ = std::fs::remove_file(&path).or_else(|_| std::fs::remove_dir_all(&path));
+            clean_up();
             // Default signal actions do not apply to PID 1, such as the first process in a container.
             if std::process::id() != 1 {
                 let _ = emulate_default_handler(signal);

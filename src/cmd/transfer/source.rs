@@ -5,7 +5,7 @@ use crate::cmd::options::{ClientArgs, arg_bytes, read_error};
 use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text::{pluralize, sanitize, shell_quote};
 use crate::error::{Error, ErrorCode, Result};
-use crate::system::settings;
+use crate::system::{Deployment, settings};
 use crate::transfer::repository::archiver;
 use crate::transfer::repository::changes::Omissions;
 use crate::transfer::repository::objects::Objects;
@@ -79,7 +79,7 @@ fn default_repository(client: Option<&Client>, args: &ClientArgs) -> Result<Stri
         }
     }
     Err(Error::new(ErrorCode::Usage, "the cluster has no continuous backup")
-        .hint("name a repository, or start to record history with `catstore backup --follow REPOSITORY`"))
+        .hint(format!("name a repository, or {}", Deployment::current().backup_advice())))
 }
 
 /// Creates and locks a temporary directory, after removing those of commands that were killed.

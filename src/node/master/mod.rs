@@ -34,6 +34,7 @@ use crate::encoding::text::shell_quote;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::{NO_QUORUM_HINT, no_routes};
+use crate::system::Deployment;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -601,10 +602,7 @@ fn worker_status(
 fn restart_command(role: NodeKind, entry: &NodeEntry, option: &str, masters: &[String]) -> String {
     if entry.server {
         // Its options, such as its peers, are the same on every machine, but only the operator knows them.
-        return format!(
-            "on {}, `sudo systemctl start catstore` or its original command (if it is running, see its log)",
-            entry.location.host
-        );
+        return Deployment::current().restart_advice(&entry.location.host);
     }
     let (host, port) = address::split(&entry.address);
     let port = port.map_or_else(|| "PORT".to_owned(), |port| port.to_string());
