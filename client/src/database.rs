@@ -3,7 +3,7 @@
 //! Requests carry keys in their [stored form](crate::api::slots::stored_key), which also determines their slot.
 
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
-use crate::api::{BatchBody, BatchOp, JsonBytes, database_of_token, sub_databases};
+use crate::api::{BatchBody, BatchOp, JsonBytes, sub_databases};
 use crate::error::{Error, ErrorCode, Result};
 use crate::{Client, MAX_KEY_LEN};
 use std::borrow::Cow;
@@ -54,8 +54,9 @@ impl Client {
     /// [`ErrorCode::BadRequest`] if there is no such database.
     pub fn find_database(&self, text: &str) -> Result<u8> {
         let view = self.cached_view();
-        let own = self.token.as_deref().and_then(database_of_token);
-        let (Some(own), Ok(wanted)) = (own, text.parse::<u8>()) else { return view.find_database(text) };
+        let (Some(own), Ok(wanted)) = (view.token_database, text.parse::<u8>()) else {
+            return view.find_database(text);
+        };
         let mut numbers = sub_databases(&view.databases, own).chain([(own, 0)]);
         let found = numbers.find(|(_, number)| *number == wanted).map(|(database, _)| database);
         found.ok_or_else(|| Error::new(ErrorCode::BadRequest, format!("the token has no database {wanted}")))

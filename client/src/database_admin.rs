@@ -2,8 +2,8 @@
 
 use crate::Client;
 use crate::api::{
-    DatabaseChange, DatabaseList, DatabaseProgress, DatabaseStatus, IssuedToken, NewDatabase, NewToken,
-    TokenList, TokenSecret,
+    DatabaseChange, DatabaseDeclaration, DatabaseList, DatabaseProgress, DatabaseStatus, IssuedToken,
+    NewDatabase, NewToken, TokenList, TokenSecret,
 };
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -76,6 +76,16 @@ impl Client {
             "/databases",
             Some(&encode_json(database)?),
         )?)
+    }
+
+    /// Creates the database `name` or updates it, so that it is as declared. Returns once its policy is in effect.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::create_database`], and [`ErrorCode::Starting`] while the cluster awaits a restore.
+    pub fn apply_database(&self, name: &str, declaration: &DatabaseDeclaration) -> Result<DatabaseProgress> {
+        let path = format!("/databases/{}", percent_encode(name.as_bytes()));
+        self.wait_for_policy(self.change_database(Method::PUT, &path, Some(&encode_json(declaration)?))?)
     }
 
     /// Changes the settings of a database. Returns once its policy is in effect, even if it is still moving.

@@ -193,8 +193,6 @@ impl ClientBuilder {
     /// Sets the bearer token that is sent with every request. By default, no token is sent. With the token of a
     /// database, the client starts in that database.
     pub fn token(mut self, token: Option<String>) -> ClientBuilder {
-        let database = token.as_deref().and_then(api::database_of_token).unwrap_or(0);
-        self.client.database_prefix = api::slots::database_prefix(database);
         self.client.token = token;
         self
     }
@@ -285,6 +283,8 @@ impl ClientBuilder {
             Err(error)
         };
         backoff.retry(|error| error.code().is_unavailable(), discover)?;
+        client.database_prefix =
+            api::slots::database_prefix(client.cached_view().token_database.unwrap_or(0));
         Ok(client)
     }
 }

@@ -4,7 +4,7 @@ use super::installed::InstalledCluster;
 use super::redis_url::RedisUrl;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
-use crate::api::{check_database_name, database_of_token, find_database};
+use crate::api::{check_database_name, find_database, is_database_token};
 use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
 use crate::cluster::topology::MIN_DEAD_AFTER_MS;
 use crate::encoding::text;
@@ -171,15 +171,20 @@ impl AuthArgs {
 }
 
 impl ClientArgs {
-    /// Returns the options with which a recommended command reaches the same cluster, each after a space.
+    /// Returns the options with which a recommended command reaches the same cluster, each after a space. It leaves out those
+    /// that the environment supplies, as it does in a container.
     pub fn as_options(&self) -> String {
+        let text_of = |path: &Option<PathBuf>| {
+            path.as_deref().map(Path::to_string_lossy).unwrap_or_default().into_owned()
+        };
         let mut options = String::new();
-        if !self.master.is_empty() {
-            options += &format!(" --master {}", text::shell_quote(&hide_credentials(&self.master.join(","))));
-        }
-        for (option, path) in [("--token-file", &self.token.token_file), ("--ca", &self.token.ca)] {
-            if let Some(path) = path {
-                options += &format!(" {option} {}", text::shell_quote(&path.to_string_lossy()));
+        for (option, variable, value) in [
+            ("--master", "CATSTORE_MASTER", self.master.join(",")),
+            ("--token-file", "CATSTORE_TOKEN_FILE", text_of(&self.token.token_file)),
+            ("--ca", "CATSTORE_CA", text_of(&self.token.ca)),
+        ] {
+            if !value.is_empty() && !std::env::var(variable).is_ok_and(|supplied| supplied == value) {
+                options += &format!(" {option} {}", text::shell_quote(&hide_credentials(&value)));
             }
         }
         options
@@ -218,7 +223,7 @@ impl ClientArgs {
         };
         // A dry run must not need the cluster.
         match text.parse() {
-            Ok(number) if token.as_deref().and_then(database_of_token).is_none() => Ok(Some(number)),
+            Ok(number) if !token.is_some_and(|token| is_database_token(token.as_bytes())) => Ok(Some(number)),
             _ => self.connect()?.find_database(text).map(Some),
         }
     }

@@ -1,6 +1,6 @@
 //! The URL that `catstore database create` prints, as the value of `--master`.
 
-use crate::api::database_of_token;
+use crate::api::DATABASE_TOKEN_PREFIX;
 use crate::client::{hide_credentials, parse_address};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
@@ -40,7 +40,7 @@ impl RedisUrl {
         let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
         // Options such as Celery's `ssl_cert_reqs` are meant for other clients.
         let (rest, options) = rest.split_once('?').unwrap_or((rest, ""));
-        if options.contains("password=") || database_of_token(rest).is_some() {
+        if options.contains("password=") || rest.starts_with(&format!("{DATABASE_TOKEN_PREFIX}_")) {
             return Err(invalid());
         }
         let (address, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn errors_do_not_contain_the_token() {
-        let token = format!("catdb16_{}", "5ec2e7".repeat(10));
+        let token = format!("catdb_{}", "5ec2e7".repeat(10));
         for form in ["a:T@", "a:T@cats/5", "a:T", "a:T%@cats", "T", "cats/16?password=T"] {
             let error = RedisUrl::parse(&format!("redis://{}", form.replace('T', &token))).err().unwrap();
             assert!(!error.to_string().contains("5ec2e7"), "{error}");

@@ -1,10 +1,9 @@
 //! Finds out who a client is. A token is either in the node's file or, if it is a database's, in the topology.
 
 use super::Node;
-use super::config::tokens::is_database_token;
 use super::shared::database_tokens::TokenInUse;
 use crate::access::Caller;
-use crate::api::NodeState;
+use crate::api::{NodeState, is_database_token};
 use crate::error::{Error, ErrorCode, Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

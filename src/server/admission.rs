@@ -12,10 +12,10 @@
 //! connections, so a client that reconnects in a loop mostly evicts its own connections.
 
 use crate::access::Tenant;
+use crate::api::is_database_token;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::is_within_share;
 use crate::node::Login;
-use crate::node::tokens::is_database_token;
 use crate::system::scale_to_memory;
 use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;

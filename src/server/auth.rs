@@ -2,8 +2,8 @@
 
 use super::admission::OpenConnection;
 use crate::access::Caller;
+use crate::api::is_database_token;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::tokens::is_database_token;
 use crate::node::{Login, Node};
 use crate::telemetry::audit;
 use base64::Engine as _;

@@ -19,21 +19,15 @@ pub const READER: Token = Token { secret: "reader-0123456789abcdef012345678", ro
 pub const WRITER: Token = Token { secret: "writer-0123456789abcdef012345678", role: "write" };
 /// The tokens of database 0.
 pub const TENANT_READER: Token =
-    Token { secret: "catdb0_1111111111111111111111111111111111111111111111111111111111111111", role: "read" };
-pub const TENANT_WRITER: Token = Token {
-    secret: "catdb0_2222222222222222222222222222222222222222222222222222222222222222",
-    role: "write",
-};
+    Token { secret: "catdb_1111111111111111111111111111111111111111111111111111111111111111", role: "read" };
+pub const TENANT_WRITER: Token =
+    Token { secret: "catdb_2222222222222222222222222222222222222222222222222222222222222222", role: "write" };
 /// The token of database 1.
-pub const DATABASE_WRITER: Token = Token {
-    secret: "catdb1_3333333333333333333333333333333333333333333333333333333333333333",
-    role: "write",
-};
+pub const DATABASE_WRITER: Token =
+    Token { secret: "catdb_3333333333333333333333333333333333333333333333333333333333333333", role: "write" };
 /// The token of database 2, which must not be affected by the others.
-pub const BYSTANDER: Token = Token {
-    secret: "catdb2_4444444444444444444444444444444444444444444444444444444444444444",
-    role: "write",
-};
+pub const BYSTANDER: Token =
+    Token { secret: "catdb_4444444444444444444444444444444444444444444444444444444444444444", role: "write" };
 
 impl Token {
     /// Opens a Redis connection with this token.
@@ -129,17 +123,18 @@ impl TenantCluster {
             };
             statuses.iter().all(is_settled).then_some(())
         });
-        for token in [TENANT_READER, TENANT_WRITER, DATABASE_WRITER, BYSTANDER] {
-            cluster.add_token(token);
+        for (database, token) in
+            [(0, TENANT_READER), (0, TENANT_WRITER), (1, DATABASE_WRITER), (2, BYSTANDER)]
+        {
+            cluster.add_token(database, token);
         }
         cluster
     }
 
     /// Adds the token of a database, and names it after its role.
-    fn add_token(&self, token: Token) {
-        let (database, secret) = token.secret["catdb".len()..].split_once('_').expect("a database's token");
-        let body =
-            json!({"name": token.role, "read_only": token.role == "read", "secret": secret}).to_string();
+    fn add_token(&self, database: u8, token: Token) {
+        let body = json!({"name": token.role, "read_only": token.role == "read", "secret": token.secret})
+            .to_string();
         let path = format!("/tokens/{database}");
         wait_until("all servers accept the token", || {
             ADMIN.request(&mut Session::new(self.servers[0].port), "POST", &path, &[], Some(body.as_bytes()));

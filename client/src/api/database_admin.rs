@@ -140,6 +140,51 @@ impl NewDatabase {
     }
 }
 
+/// The body of `PUT /databases/NAME`, which creates the database or updates it. A limit that is absent is removed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DatabaseDeclaration {
+    /// The limit on the logical size in bytes.
+    pub max_size: Option<u64>,
+    /// Which keys are evicted at the limit.
+    pub evict: Eviction,
+    /// See [`DatabasePolicy::max_transaction_ms`].
+    pub max_transaction_ms: Option<u64>,
+    /// The ID of the group to keep it in. With `None`, it stays where it is, and keeps its pin.
+    pub pinned_to: Option<u32>,
+    /// All declared tokens. Those of an earlier declaration that are not among them are revoked, and tokens that were
+    /// issued in other ways stay. With `None`, no token changes.
+    pub tokens: Option<Vec<DeclaredToken>>,
+    /// If set, a database that exists is changed only if it has this [revision](DatabasePolicy::revision). None has `(0, 0)`.
+    pub if_revision: Option<(u64, u64)>,
+}
+
+impl DatabaseDeclaration {
+    /// Returns the change that gives the database `name` these settings.
+    pub fn change(&self, name: &str) -> DatabaseChange {
+        DatabaseChange {
+            name: Some(name.to_owned()),
+            max_size: Some(self.max_size),
+            evict: Some(self.evict),
+            max_transaction_ms: Some(self.max_transaction_ms),
+            pinned_to: self.pinned_to.map(Some),
+            if_revision: self.if_revision,
+            ..DatabaseChange::default()
+        }
+    }
+}
+
+/// A token in a [`DatabaseDeclaration`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DeclaredToken {
+    /// Its secret.
+    pub secret: TokenSecret,
+    /// Whether it may only read.
+    #[serde(default)]
+    pub read_only: bool,
+}
+
 /// The body of `PATCH /databases/DATABASE`. A setting that is absent stays as it is. `Some(None)`, or `null` in JSON,
 /// removes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -291,6 +336,8 @@ pub struct TokenStatus {
     pub name: String,
     /// Whether it may only read.
     pub read_only: bool,
+    /// Whether it comes from a [`DatabaseDeclaration`].
+    pub is_declared: bool,
     /// The last known use, in Unix milliseconds.
     pub last_used_ms: Option<u64>,
 }

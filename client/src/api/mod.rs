@@ -30,8 +30,9 @@ pub use admin::{
 };
 pub use changed_key::{ChangedKey, WatchReset};
 pub use database_admin::{
-    DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenList,
-    TokenStatus, check_database_name, check_name, find_database, split_sub_database, sub_databases,
+    DatabaseChange, DatabaseDeclaration, DatabaseList, DatabaseProgress, DeclaredToken, IssuedToken,
+    NewDatabase, NewToken, TokenList, TokenStatus, check_database_name, check_name, find_database,
+    split_sub_database, sub_databases,
 };
 pub use databases::{
     DatabasePolicy, DatabaseReport, DatabaseSettings, DatabaseStatus, Eviction, Layout, Lookups,
@@ -54,7 +55,7 @@ pub use status::{
     Absence, AbsenceState, ArchiveStatus, FailingRequests, GroupState, GroupStatus, MIN_STARVED_PERCENT,
     MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
-pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, database_of_token};
+pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, is_database_token};
 pub use usage::{LARGEST_KEYS, Usage, UsageEntry, UsagePage, keep_largest};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};

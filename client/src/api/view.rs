@@ -46,6 +46,9 @@ pub struct ClusterView {
     /// The version that every node has been found to support. No node can be rolled back to an older one.
     #[serde(default)]
     pub supported_version: u32,
+    /// If the view was requested with the token of a database, the number of that database.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_database: Option<u8>,
 }
 
 /// A group and its members.

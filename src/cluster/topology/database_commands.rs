@@ -27,10 +27,11 @@ pub enum DatabaseCommand {
         change: DatabaseChange,
         token: DatabaseToken,
     },
-    /// Like `Create`, for a name such as `shop/1`.
-    CreateSubDatabase {
+    /// Sets up a database that is unclaimed, or changes one that has the name in `change`. `tokens` replace its declared ones.
+    Declare {
         number: u8,
         change: DatabaseChange,
+        tokens: Option<Vec<DatabaseToken>>,
     },
     /// Sets `notify-keyspace-events` for the tokens of a database, unless that has been dropped.
     SetNotifications {
@@ -219,11 +220,14 @@ impl Topology {
                 self.set_database(token.database, change)?;
                 self.add_token(token)?;
             }
-            DatabaseCommand::CreateSubDatabase { number, change } => {
+            DatabaseCommand::Declare { number, change, tokens } => {
                 if !self.is_unclaimed(*number) && self.settings_of(*number).name != change.name {
                     return reject(format!("database {number} has just been taken"), "try again");
                 }
                 self.set_database(*number, change)?;
+                if let Some(tokens) = tokens {
+                    self.declare_tokens(*number, tokens)?;
+                }
             }
             DatabaseCommand::SetNotifications { database, flags } => {
                 let mut settings = self.settings_of(database.number);
@@ -388,6 +392,15 @@ impl Topology {
         find_database(&self.databases, settings.name.as_ref()?).ok().filter(|other| *other != number)
     }
 
+    fn declare_tokens(&mut self, number: u8, declared: &[DatabaseToken]) -> Result<(), TopologyReply> {
+        self.tokens.retain(|token| {
+            // A token that was issued by hand becomes a declared one, if it is listed.
+            let is_replaced = token.is_declared || declared.iter().any(|listed| listed.hash == token.hash);
+            token.database != number || !is_replaced || declared.contains(token)
+        });
+        declared.iter().try_for_each(|token| self.add_token(token))
+    }
+
     fn add_token(&mut self, token: &DatabaseToken) -> Result<(), TopologyReply> {
         if self.tokens.contains(token) {
             return Ok(());
@@ -402,14 +415,16 @@ impl Topology {
                 format!("see `catstore database token {parent}`"),
             );
         }
+        if let Some(other) = self.tokens.iter().find(|other| other.hash == token.hash) {
+            let detail = format!("database {} has this token already", self.database_label(other.database));
+            return reject(detail, "generate another with `catstore token database`");
+        }
         if self.tokens_of(number).any(|other| other.name == token.name) {
             let detail = format!("database {label} already has a token named {}", token.name);
             return reject(detail, "choose another name, or revoke that token first");
         }
-        if blake3::Hash::from_hex(&token.hash).is_err()
-            || self.tokens.iter().any(|other| other.hash == token.hash)
-        {
-            return reject("the token is malformed or in use", "use a new random secret");
+        if blake3::Hash::from_hex(&token.hash).is_err() {
+            return reject("the token is malformed", "use a new random secret");
         }
         if self.tokens.len() >= MAX_TOKENS || self.tokens_of(number).count() >= MAX_TOKENS_PER_DATABASE {
             return reject(
@@ -497,6 +512,7 @@ mod tests {
             name: name.to_owned(),
             hash: DatabaseToken::hash_of(name.as_bytes()),
             read_only: false,
+            is_declared: false,
         }
     }
 
@@ -544,6 +560,31 @@ mod tests {
         for late in [begin, finish, DatabaseCommand::Set { number: 16, change }] {
             assert!(!run(topology, &late), "{late:?}");
         }
+    }
+
+    #[test]
+    fn declaration_replaces_only_declared_tokens_or_changes_nothing() {
+        let topology = &mut Topology::default();
+        run(topology, &create(16, "shop"));
+        run(topology, &create(17, "blog"));
+        let declare = |names: &[&str]| DatabaseCommand::Declare {
+            number: 16,
+            change: crate::api::DatabaseDeclaration::default().change("shop"),
+            tokens: Some(
+                names.iter().map(|name| DatabaseToken { is_declared: true, ..token(16, name) }).collect(),
+            ),
+        };
+        for (listed, is_accepted, expected) in [
+            (&["old", "blog"][..], false, &["shop"][..]),
+            (&["old"], true, &["shop", "old"]),
+            (&["new", "old"], true, &["shop", "old", "new"]),
+            (&["new", "shop"], true, &["new", "shop"]),
+            (&["new"], true, &["new"]),
+        ] {
+            assert_eq!(run(topology, &declare(listed)), is_accepted, "{listed:?}");
+            assert_eq!(topology.tokens_of(16).map(|token| &token.name).collect::<Vec<_>>(), expected);
+        }
+        assert_eq!(topology.settings_of(16).policy.max_size, None);
     }
 
     #[test]

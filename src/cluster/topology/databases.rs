@@ -1,5 +1,6 @@
 //! The settings and the tokens of databases.
 
+use crate::api::DeclaredToken;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -12,6 +13,9 @@ pub struct DatabaseToken {
     /// See [`DatabaseToken::hash_of`].
     pub hash: String,
     pub read_only: bool,
+    /// Whether it comes from a declaration, so that the next one replaces it.
+    #[serde(default)]
+    pub is_declared: bool,
 }
 
 /// Leaves out the hash, which must not reach a log.
@@ -22,6 +26,13 @@ impl fmt::Debug for DatabaseToken {
 }
 
 impl DatabaseToken {
+    /// Returns a declared token. Its name comes from its hash, and so does not depend on its place in the declaration.
+    pub fn declared(database: u8, token: &DeclaredToken) -> DatabaseToken {
+        let hash = DatabaseToken::hash_of(token.secret.token().as_bytes());
+        let name = format!("declared-{}", &DatabaseToken::hash_of(hash.as_bytes())[..8]);
+        DatabaseToken { database, name, hash, read_only: token.read_only, is_declared: true }
+    }
+
     /// Returns the BLAKE3 hash of a token in hexadecimal. Tokens are long and random, so they need no salt.
     pub fn hash_of(token: &[u8]) -> String {
         blake3::hash(token).to_string()

@@ -695,6 +695,7 @@ impl Topology {
             move_rate: self.settings.move_rate,
             notify_flags: self.settings.notify_flags,
             awaits_restore: self.settings.awaits_restore,
+            token_database: None,
             forming: self.forming.is_some(),
             cluster_version: self.cluster_version,
             supported_version: self.supported_version,

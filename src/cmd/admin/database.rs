@@ -4,20 +4,22 @@ use super::database_table;
 use super::rebalance::find_group;
 use crate::access::Databases;
 use crate::api::{
-    ClusterView, DatabaseChange, DatabaseList, DatabaseProgress, DatabaseSettings, DatabaseStatus, Eviction,
-    IssuedToken, Layout, NewDatabase, NewToken, TokenStatus, check_database_name, check_name,
-    split_sub_database, sub_databases,
+    ClusterView, DATABASE_TOKEN_PREFIX, DatabaseChange, DatabaseDeclaration, DatabaseList, DatabaseProgress,
+    DatabaseSettings, DatabaseStatus, DeclaredToken, Eviction, IssuedToken, Layout, NewDatabase, NewToken,
+    TokenStatus, check_database_name, check_name, split_sub_database, sub_databases,
 };
 use crate::client::Client;
 use crate::cluster::topology::check_settings;
-use crate::cmd::options::{ClientArgs, parse_database, parse_duration, parse_size};
+use crate::cmd::options::{ClientArgs, parse_database, parse_duration, parse_size, read_error};
 use crate::cmd::redis_url::RedisUrl;
-use crate::cmd::terminal::{output, progress};
+use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::tokens;
 use crate::transfer::lock;
 use serde::Serialize;
 use serde_json::json;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// How long a move may be impossible, as during an election, before the command stops waiting.
@@ -28,6 +30,8 @@ const OBSTACLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Command {
     /// Give an empty database a name and a token, and print its URL
     Create(CreateArgs),
+    /// Create a database or update it, so that it is as the options declare. Safe to run at every deployment
+    Apply(ApplyArgs),
     /// Show the databases that are in use
     List(CommonArgs),
     /// Change some settings of a database, and keep the others
@@ -69,6 +73,39 @@ pub struct CreateArgs {
     /// Return without waiting for it to reach the group
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database apply`.
+#[derive(Debug, clap::Args)]
+pub struct ApplyArgs {
+    /// Name of the database. NAME/1 to NAME/15 are further numbers for the tokens of NAME
+    #[arg(value_name = "NAME", value_parser = parse_database_name)]
+    name: String,
+    /// File of its tokens: one on each line, optionally after `read`. A token that has left the file is revoked [default: no
+    /// token changes]
+    #[arg(long, value_name = "FILE")]
+    tokens: Option<PathBuf>,
+    /// Reject writes once the keys and values have this size, such as 10GiB [default: none]
+    #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
+    max_size: Option<Limit>,
+    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    #[arg(long, requires = "max_size", value_name = "POLICY", value_parser = parse_eviction)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
+    evict: Option<Eviction>,
+    /// Stop its transactions and scripts after this long [default: as the servers do]
+    #[arg(long, value_name = "DURATION", value_parser = parse_time_limit)]
+    max_transaction_time: Option<Limit>,
+    /// Move it to this group in the background, and keep it there [default: it stays as it is]
+    #[arg(long, value_name = "NAME|IDX")]
+    group: Option<String>,
+    /// Change nothing, and exit with status 4 if the command would ask
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Do not ask before lowering a limit or turning eviction on
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -200,23 +237,25 @@ fn parse_eviction(text: &str) -> Result<Eviction, &'static str> {
 impl Command {
     /// Runs the subcommand.
     pub fn run(self) -> Result<()> {
-        let client = &self.common().client.connect()?;
+        let cluster = self.common().client.clone();
         match self {
-            Command::Create(args) => args.run(client),
+            Command::Create(args) => args.run(&cluster.connect()?),
+            Command::Apply(args) => args.run(),
             Command::List(common) => {
-                let list = DatabaseList { databases: client.databases()? };
+                let list = DatabaseList { databases: cluster.connect()?.databases()? };
                 common.print(&list, &database_table::render(&list.databases))
             }
-            Command::Set(args) => args.run(client),
-            Command::Token(args) => args.run(client),
-            Command::Revoke(args) => args.run(client),
-            Command::Drop(args) => args.run(client),
+            Command::Set(args) => args.run(&cluster.connect()?),
+            Command::Token(args) => args.run(&cluster.connect()?),
+            Command::Revoke(args) => args.run(&cluster.connect()?),
+            Command::Drop(args) => args.run(&cluster.connect()?),
         }
     }
 
     pub fn common(&self) -> &CommonArgs {
         match self {
             Command::Create(CreateArgs { common, .. })
+            | Command::Apply(ApplyArgs { common, .. })
             | Command::List(common)
             | Command::Set(SetArgs { common, .. })
             | Command::Token(TokenArgs { common, .. })
@@ -316,6 +355,84 @@ impl CreateArgs {
     }
 }
 
+impl ApplyArgs {
+    fn run(self) -> Result<()> {
+        // Mistakes are reported before the cluster is waited for.
+        let declaration = DatabaseDeclaration {
+            max_size: self.max_size.and_then(|limit| limit.0),
+            evict: self.evict.unwrap_or_default(),
+            max_transaction_ms: self.max_transaction_time.and_then(|limit| limit.0),
+            tokens: self.tokens.as_deref().map(read_tokens).transpose()?,
+            ..DatabaseDeclaration::default()
+        };
+        check_settings(1, &declaration.change(&self.name).applied_to(DatabaseSettings::default()))?;
+
+        if self.dry_run {
+            return self.preview(&declaration);
+        }
+        signals::exit_on_signal()?;
+        let progress = progress::wait_for_cluster(|| self.apply(declaration.clone()))?;
+        warn_of_unconfirmed(&progress.unconfirmed, "use the earlier tokens");
+        self.common.print(&progress, &database_table::render(std::slice::from_ref(&progress.database)))
+    }
+
+    fn preview(&self, declaration: &DatabaseDeclaration) -> Result<()> {
+        let client = self.common.client.connect_promptly()?;
+        let Some(database) = self.current(&client)? else { return Ok(()) };
+        let settings = declaration.change(&self.name).applied_to(database.settings.clone());
+        let risks = describe_risks(&database, &settings);
+        if risks.is_empty() {
+            return Ok(());
+        }
+        Err(Error::new(ErrorCode::Conflict, risks.join("; ")))
+    }
+
+    /// Returns the database, if it exists.
+    fn current(&self, client: &Client) -> Result<Option<DatabaseStatus>> {
+        match client.describe_database(&self.name) {
+            Ok(progress) => Ok(Some(progress.database)),
+            Err(error) if error.code() == ErrorCode::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn apply(&self, mut declaration: DatabaseDeclaration) -> Result<DatabaseProgress> {
+        let client = self.common.client.connect_promptly()?;
+        if client.cached_view().awaits_restore {
+            return Err(Error::new(ErrorCode::Starting, "the cluster awaits `catstore restore`"));
+        }
+        declaration.pinned_to = self.group.as_deref().map(|group| find_group(&client, group)).transpose()?;
+
+        // Whatever is confirmed here holds only for this revision.
+        let current = self.current(&client)?;
+        let revision = current.as_ref().map(|database| database.settings.policy.revision);
+        declaration.if_revision = Some(revision.unwrap_or_default());
+        if let Some(database) = current
+            && !self.yes
+        {
+            confirm_risks(&database, &declaration.change(&self.name).applied_to(database.settings.clone()))?;
+        }
+
+        match client.apply_database(&self.name, &declaration) {
+            // Repeating the declaration does no harm, and settles the outcome.
+            Err(error) if error.code() == ErrorCode::UnknownOutcome => {
+                Err(Error::new(ErrorCode::NoQuorum, error.detail()))
+            }
+            result => result,
+        }
+    }
+}
+
+fn read_tokens(path: &Path) -> Result<Vec<DeclaredToken>> {
+    // The error would print the token.
+    if path.to_string_lossy().contains(DATABASE_TOKEN_PREFIX) && !path.exists() {
+        return Err(Error::new(ErrorCode::Usage, "--tokens takes the name of a file, not a token")
+            .hint("put the token into a file, or pipe it to --tokens /dev/stdin"));
+    }
+    let text = std::fs::read_to_string(path).map_err(|error| read_error(path, error))?;
+    tokens::parse_declared(&text).map_err(|error| error.context(&path.to_string_lossy()))
+}
+
 impl SetArgs {
     fn run(self, client: &Client) -> Result<()> {
         let database = client.describe_database(&self.database)?.database;
@@ -332,10 +449,8 @@ impl SetArgs {
         };
         let settings = change.applied_to(database.settings.clone());
         check_settings(database.number, &settings)?;
-        let risks = describe_risks(&database, &settings);
-        if !risks.is_empty() && !self.yes {
-            output::eprint_line(risks.join("\n"));
-            output::confirm("this change", "Continue?")?;
+        if !self.yes {
+            confirm_risks(&database, &settings)?;
         }
         let mut progress = client.set_database(database.number, &change)?;
         if progress.is_moving && change.places() && !self.no_wait {
@@ -359,6 +474,16 @@ fn describe_contents(database: &DatabaseStatus) -> String {
         text::pluralize(keys, "key"),
         text::format_bytes(bytes)
     )
+}
+
+/// Asks, if the applications of `database` may lose something with these `settings`.
+fn confirm_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Result<()> {
+    let risks = describe_risks(database, settings);
+    if risks.is_empty() {
+        return Ok(());
+    }
+    output::eprint_line(risks.join("\n"));
+    output::confirm("this change", "Continue?")
 }
 
 /// Says what the applications of `database` may lose with these `settings`, if anything.
@@ -452,7 +577,7 @@ impl TokenArgs {
         for address in &list.unreachable {
             output::eprint_line(format!("warning: {address} did not answer, so its uses are missing"));
         }
-        let rows = list.tokens.iter().map(|TokenStatus { name, read_only, last_used_ms }| {
+        let rows = list.tokens.iter().map(|TokenStatus { name, read_only, last_used_ms, .. }| {
             let unused = || format!("none since {}", text::format_time(list.since_ms));
             let role = if *read_only { "read" } else { "write" };
             format!("{name}\t{role}\t{}", last_used_ms.map_or_else(unused, text::format_time))
@@ -465,7 +590,14 @@ impl RevokeArgs {
     fn run(self, client: &Client) -> Result<()> {
         let RevokeArgs { database, name, common } = self;
         let number = client.describe_database(&database)?.database.number;
+        let is_declared =
+            client.tokens(number)?.tokens.iter().any(|token| token.name == name && token.is_declared);
         let unconfirmed = client.revoke_token(number, &name)?;
+        if is_declared {
+            output::eprint_line(
+                "warning: remove the token from its file too, or the next `catstore database apply` enables it again",
+            );
+        }
         warn_of_unconfirmed(&unconfirmed, "accept the token");
         let document = json!({ "number": number, "revoked": name, "unconfirmed": unconfirmed });
         common.print(&document, &format!("revoked token {name} of database {database}\n"))

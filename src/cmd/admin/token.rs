@@ -1,6 +1,7 @@
 //! `catstore token`: creates and extends token files, and issues certificates from a private CA.
 
 use super::authority::Request;
+use crate::api::TokenSecret;
 use crate::cmd::keys::get;
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
@@ -39,6 +40,8 @@ enum Verb {
     ///
     /// The first run also creates the CA, and a token file with one admin token.
     Tls(TlsArgs),
+    /// Print a new token for `catstore database apply --tokens`. This needs no cluster
+    Database,
 }
 
 /// Arguments of `catstore token tls`.
@@ -87,8 +90,13 @@ impl TlsArgs {
 impl Args {
     /// Creates the requested tokens or certificates.
     pub fn run(self) -> Result<()> {
-        if let Some(Verb::Tls(args)) = self.verb {
-            return args.run();
+        match self.verb {
+            Some(Verb::Tls(args)) => return args.run(),
+            Some(Verb::Database) => {
+                restrict_redirected_stdout();
+                return output::write(format!("{}\n", TokenSecret::random()?.token()).as_bytes());
+            }
+            None => {}
         }
         let Some(role) = &self.role else {
             if self.file.exists() {

@@ -4,7 +4,7 @@
 //! with `#` is a comment.
 
 use crate::access::{Caller, Role};
-use crate::api::{DATABASE_TOKEN_PREFIX, database_of_token};
+use crate::api::{DeclaredToken, TokenSecret, is_database_token};
 use crate::error::{Error, ErrorCode, Result};
 use crate::reload::Reloadable;
 use crate::rpc::TokenKey;
@@ -127,9 +127,42 @@ pub fn new_token() -> Result<String> {
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Returns whether `token` claims to be that of a database. If it is not valid, no node accepts it.
-pub fn is_database_token(token: &[u8]) -> bool {
-    token.starts_with(DATABASE_TOKEN_PREFIX.as_bytes())
+/// Parses the file of `catstore database apply --tokens`. Each line is the token of a database, optionally after `read`.
+///
+/// # Errors
+///
+/// Returns [`ErrorCode::Usage`] with the line number. The line itself is never included.
+pub fn parse_declared(text: &str) -> Result<Vec<DeclaredToken>> {
+    let invalid = |detail: String| {
+        Error::new(ErrorCode::Usage, detail)
+            .hint("each line must be `TOKEN` or `read TOKEN`; `catstore token database` prints a new token")
+    };
+    let mut tokens: Vec<DeclaredToken> = Vec::new();
+    for (number, line) in entries(text) {
+        let token =
+            parse_declared_line(line).map_err(|reason| invalid(format!("line {number}: {reason}")))?;
+        if tokens.iter().any(|earlier| earlier.secret == token.secret) {
+            return Err(invalid(format!("duplicate token on line {number}")));
+        }
+        tokens.push(token);
+    }
+    if tokens.is_empty() {
+        return Err(invalid("no token found".to_owned()));
+    }
+    Ok(tokens)
+}
+
+fn parse_declared_line(line: &str) -> Result<DeclaredToken, String> {
+    let (token, read_only) = match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [token] => (token, false),
+        ["read", token] => (token, true),
+        _ => return Err("it has other words than a token".to_owned()),
+    };
+    // A bare secret could be an admin token, from the wrong file.
+    match TokenSecret::try_from(token.to_owned())? {
+        secret if secret.token() == token => Ok(DeclaredToken { secret, read_only }),
+        _ => Err("the token of a database starts with `catdb_`".to_owned()),
+    }
 }
 
 /// Validates the name of a token in the file. It has no slash, unlike that of a database's token.
@@ -149,7 +182,7 @@ pub fn looks_like_token_file(text: &str) -> bool {
         line.contains(char::is_whitespace)
             && parse_line(line).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
     };
-    entries(text).any(|(_, line)| has_role_and_token(line) || database_of_token(line).is_some())
+    entries(text).any(|(_, line)| has_role_and_token(line) || parse_declared_line(line).is_ok())
         || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
 }
 
@@ -241,7 +274,7 @@ pub(in crate::node) mod tests {
             "read xyz name=a/b",
             "read xyz name=a db=1",
             "read name=xyz",
-            "write catdb1_xyz",
+            "write catdb_xyz",
             "read db=1 xyz",
             "",
             "read",

@@ -2,8 +2,8 @@
 
 use crate::access::{Caller, DatabaseId, Tenant};
 use crate::api::{
-    ClusterSettings, ClusterView, DatabaseChange, DrainRequest, NewDatabase, NewToken, NodeKind,
-    PromoteRequest, RebalanceRequest, RecoverRequest,
+    ClusterSettings, ClusterView, DatabaseChange, DatabaseDeclaration, DrainRequest, NewDatabase, NewToken,
+    NodeKind, PromoteRequest, RebalanceRequest, RecoverRequest,
 };
 use crate::cluster::founding::Announcement;
 use crate::cluster::messages::{
@@ -268,6 +268,7 @@ pub enum AdminRequest {
 pub enum DatabaseRequest {
     /// Unless it is a sub-database, it must have a secret, as must a [`NewToken`].
     Create(NewDatabase),
+    Apply(String, DatabaseDeclaration),
     Describe(String),
     /// Changes nothing, but waits like a change.
     Await(String),

@@ -108,6 +108,7 @@ impl Node {
                 let mut document = describe_cluster(self)?;
                 document.view.databases.retain(|number, _| caller.databases().contains(*number));
                 document.view.migrations.clear();
+                document.view.token_database = caller.own_database();
                 json(&document)
             }
             (_, AdminRequest::Database(request)) => {

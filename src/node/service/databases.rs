@@ -6,8 +6,8 @@
 use super::admin::{hide_examples, json, relay};
 use crate::access::{Caller, Role};
 use crate::api::{
-    DatabaseProgress, DatabaseStatus, NewDatabase, NewToken, TokenList, TokenStatus, check_name,
-    find_database, split_sub_database,
+    DatabaseChange, DatabaseDeclaration, DatabaseProgress, DatabaseStatus, NewDatabase, NewToken, TokenList,
+    TokenStatus, check_name, find_database, split_sub_database,
 };
 use crate::clock::Instant;
 use crate::cluster::topology::{DatabaseCommand, DatabaseToken, SavedDatabases, Topology};
@@ -191,12 +191,15 @@ pub(super) async fn serve(
         }
         DatabaseRequest::Await(database) => find(&topology, &database)?,
         DatabaseRequest::Create(database) => {
-            let is_sub_database = split_sub_database(&database.name).is_some();
             let number = create(node, &admin, database, deadline).await?;
-            // The application may be subscribed already, and must get the events of its first write there.
-            if is_sub_database {
-                node.push.spread_settings(master.topology().version()).await;
-            }
+            announce_sub_database(node, &master.topology(), number).await;
+            number
+        }
+        DatabaseRequest::Apply(name, declaration) => {
+            // The restore brings back the databases under their old numbers, which must still be free.
+            node.check_restored()?;
+            let number = apply(node, &admin, &name, &declaration, deadline).await?;
+            announce_sub_database(node, &master.topology(), number).await;
             number
         }
         DatabaseRequest::Set(database, change) => {
@@ -240,6 +243,13 @@ pub(super) async fn serve(
     json(&DatabaseProgress { unconfirmed, ..admin.progress(number) })
 }
 
+/// The application may be subscribed already, and must get the events of its first write to a new sub-database.
+async fn announce_sub_database(node: &Node, topology: &Topology, number: u8) {
+    if topology.settings_of(number).policy.parent.is_some() {
+        node.push.spread_settings(topology.version()).await;
+    }
+}
+
 fn find(topology: &Topology, database: &str) -> Result<u8> {
     find_database(&topology.databases, database)
         .map_err(|error| Error::new(ErrorCode::NotFound, error.detail()).hint("see `catstore database list`"))
@@ -249,8 +259,14 @@ fn hashed(database: u8, token: &NewToken) -> Result<DatabaseToken> {
     check_name(&token.name)?;
     let secret =
         token.secret.as_ref().ok_or_else(|| Error::new(ErrorCode::BadRequest, "the token has no secret"))?;
-    let hash = DatabaseToken::hash_of(secret.token(database).as_bytes());
-    Ok(DatabaseToken { database, name: token.name.clone(), hash, read_only: token.read_only })
+    let hash = DatabaseToken::hash_of(secret.token().as_bytes());
+    Ok(DatabaseToken {
+        database,
+        name: token.name.clone(),
+        hash,
+        read_only: token.read_only,
+        is_declared: false,
+    })
 }
 
 /// Returns the number of the new database.
@@ -262,40 +278,82 @@ async fn create(
 ) -> Result<u8> {
     let change = database.change();
     let token = NewToken { name: FIRST_TOKEN_NAME.to_owned(), read_only: false, secret: database.secret };
-    let parent = split_sub_database(&database.name).map(|(parent, _)| parent);
+    let is_sub_database = split_sub_database(&database.name).is_some();
     let earlier_attempt = || {
         let topology = admin.master.topology();
         let number = find_database(&topology.databases, &database.name).ok()?;
-        let policy = topology.settings_of(number).policy;
-        let is_same = match parent {
-            Some(_) => {
-                (policy.max_size, policy.evict, policy.dropping) == (database.max_size, database.evict, false)
-            }
-            None => topology.tokens.contains(&hashed(number, &token).ok()?),
-        };
-        is_same.then_some(number)
+        let settings = topology.settings_of(number);
+        let policy = settings.policy;
+        let has_settings = (policy.max_size, policy.evict) == (database.max_size, database.evict)
+            && change.applied_to(settings.clone()) == settings;
+        let has_token = is_sub_database || topology.tokens.contains(&hashed(number, &token).ok()?);
+        (has_settings && has_token && !policy.dropping).then_some(number)
     };
     if let Some(number) = earlier_attempt() {
         return Ok(number);
     }
+    let command = |number| match is_sub_database {
+        true => Ok(DatabaseCommand::Declare { number, change: change.clone(), tokens: None }),
+        false => Ok(DatabaseCommand::Create { change: change.clone(), token: hashed(number, &token)? }),
+    };
+    let claimed = claim_number(node, admin, &change, command, deadline).await;
+    claimed.or_else(|error| earlier_attempt().ok_or(error))
+}
+
+/// Creates or updates the database `name`, and returns its number.
+async fn apply(
+    node: &Node,
+    admin: &DatabaseAdmin<'_>,
+    name: &str,
+    declaration: &DatabaseDeclaration,
+    deadline: Instant,
+) -> Result<u8> {
+    let find = || find_database(&admin.master.topology().databases, name).ok();
+    let command = |number, change: &DatabaseChange| {
+        let hash = |token| DatabaseToken::declared(number, token);
+        let tokens = declaration.tokens.as_ref().map(|tokens| tokens.iter().map(hash).collect());
+        DatabaseCommand::Declare { number, change: change.clone(), tokens }
+    };
+    let number = match find() {
+        Some(number) => number,
+        None => {
+            let change = DatabaseChange { if_revision: None, ..declaration.change(name) };
+            match claim_number(node, admin, &change, |number| Ok(command(number, &change)), deadline).await {
+                Ok(number) => return Ok(number),
+                // Another deployment may have been faster.
+                Err(error) => find().ok_or(error)?,
+            }
+        }
+    };
+    let change = declaration.change(name);
+    let command = command(number, &change);
+    admin.check(number, &change, &command)?;
+    admin.submit(command).await?;
+    Ok(number)
+}
+
+/// Finds an empty number for the new database that `change` describes, and submits the `command` for that number.
+async fn claim_number(
+    node: &Node,
+    admin: &DatabaseAdmin<'_>,
+    change: &DatabaseChange,
+    command: impl Fn(u8) -> Result<DatabaseCommand>,
+    deadline: Instant,
+) -> Result<u8> {
     if admin.master.topology().slots.ranges().is_empty() {
         return Err(node.no_workers_error());
     }
+    let parent = change.name.as_deref().and_then(split_sub_database).map(|(parent, _)| parent);
     let group_of_parent = parent.and_then(|parent| {
         let topology = admin.master.topology();
         topology.slots.owners_of(find_database(&topology.databases, parent).ok()?).pop_first()
     });
-    for number in admin.free_numbers(group_of_parent.or(database.pinned_to)) {
+    for number in admin.free_numbers(group_of_parent.or(change.pinned_to.flatten())) {
         if !admin.master.topology().is_unclaimed(number) {
             continue;
         }
-        let command = match parent {
-            Some(_) => DatabaseCommand::CreateSubDatabase { number, change: change.clone() },
-            None => DatabaseCommand::Create { change: change.clone(), token: hashed(number, &token)? },
-        };
-        if let Err(error) = admin.check(number, &change, &command) {
-            return earlier_attempt().ok_or(error);
-        }
+        let command = command(number)?;
+        admin.check(number, change, &command)?;
         // The last heartbeat may lack recent writes.
         let counts = node
             .router
@@ -305,12 +363,16 @@ async fn create(
             continue;
         }
         match admin.submit(command).await {
-            Ok(()) => return Ok(number),
+            Ok(()) => {}
             // Another operator was faster.
             Err(error)
-                if error.code() == ErrorCode::Conflict && !admin.master.topology().is_unclaimed(number) => {}
-            Err(error) => return earlier_attempt().ok_or(error),
+                if error.code() == ErrorCode::Conflict && !admin.master.topology().is_unclaimed(number) =>
+            {
+                continue;
+            }
+            Err(error) => return Err(error),
         }
+        return Ok(number);
     }
     Err(Error::new(ErrorCode::Conflict, "every number for a new database is in use")
         .hint("drop a database, or name an unused one with `catstore database set NUMBER --name NAME`"))
@@ -321,6 +383,7 @@ async fn list_tokens(node: &Arc<Node>, topology: &Topology, number: u8) -> Resul
     let describe = |token: &DatabaseToken| TokenStatus {
         name: token.name.clone(),
         read_only: token.read_only,
+        is_declared: token.is_declared,
         last_used_ms: uses.last_used_ms.get(&(number, token.name.clone())).copied(),
     };
     let tokens = topology.tokens_of(number).map(describe).collect();

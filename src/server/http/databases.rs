@@ -5,8 +5,8 @@ use super::endpoint::DatabaseOperation;
 use super::params::{bad_request, number};
 use super::{body, respond};
 use crate::api::{
-    DatabaseChange, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken, TokenSecret,
-    check_database_name, check_name, split_sub_database,
+    DatabaseChange, DatabaseDeclaration, DatabaseList, DatabaseProgress, IssuedToken, NewDatabase, NewToken,
+    TokenSecret, check_database_name, check_name, split_sub_database,
 };
 use crate::encoding::{percent, text};
 use crate::error::{Error, ErrorCode, Result};
@@ -54,6 +54,21 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
                 return Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving));
             }
             Ok(issue(&call, progress, FIRST_TOKEN_NAME, &secret))
+        }
+        DatabaseOperation::Apply => {
+            check_database_name(&database)?;
+            let declaration: DatabaseDeclaration = read_json(&mut call).await?;
+            let mut what = format!("apply database {}", json!(declaration.change(&database)));
+            match declaration.tokens.as_ref().map(Vec::len) {
+                None => {}
+                Some(0) => {
+                    return Err(bad_request("the list of tokens is empty").hint("omit it to change no token"));
+                }
+                Some(count) => what += &format!(" with {}", text::pluralize(count as u64, "token")),
+            }
+            let progress: DatabaseProgress =
+                call.audited(what, send(&call, DatabaseRequest::Apply(database, declaration))).await?;
+            Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving))
         }
         DatabaseOperation::Set => {
             let change: DatabaseChange = read_json(&mut call).await?;
@@ -127,7 +142,12 @@ fn parse_revision(text: &str) -> Result<(u64, u64)> {
 
 async fn read_json<T: DeserializeOwned>(call: &mut Call<'_>) -> Result<T> {
     let (bytes, _reservation) = body::read(call, MAX_BODY_BYTES).await?;
-    serde_json::from_slice(&bytes).map_err(|error| bad_request("malformed request body").cause(error))
+    serde_json::from_slice(&bytes).map_err(|error| {
+        // The message quotes a string that is in the wrong place, and that may be a token.
+        let message = error.to_string();
+        let unquoted: Vec<&str> = message.split('"').step_by(2).collect();
+        bad_request(format!("malformed request body: {}", unquoted.join("\"...\"")))
+    })
 }
 
 async fn send<T: DeserializeOwned>(call: &Call<'_>, request: DatabaseRequest) -> Result<T> {
@@ -174,7 +194,7 @@ fn issue(call: &Call<'_>, progress: DatabaseProgress, name: &str, secret: &Token
     }
     let options = call.node.options();
     let number = progress.database.number;
-    let token = secret.token(number);
+    let token = secret.token();
     let scheme = if options.tls.is_some() { "rediss" } else { "redis" };
     let shared = shared_address(call);
     let address = shared.as_deref().unwrap_or(requested_address(call));

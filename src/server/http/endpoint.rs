@@ -75,6 +75,7 @@ pub enum AdminOperation {
 pub enum DatabaseOperation {
     List,
     Create,
+    Apply,
     Describe,
     Set,
     Drop,
@@ -335,6 +336,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
     )
     .doc("Get a database, and how far its settings have taken effect", &[200, 404, 504], OBJECT)
     .requires(Role::Admin),
+    on("PUT", "/databases/{database}", &[], Control, "other", Op::Database(DatabaseOperation::Apply)).doc(
+        "Create or update the database with this name, and replace its declared tokens",
+        &[200, 202],
+        (Json("DatabaseDeclaration"), Json("Object")),
+    ),
     on("PATCH", "/databases/{database}", &[], Control, "other", Op::Database(DatabaseOperation::Set)).doc(
         "Change some settings of a database",
         &[200, 202, 404],

@@ -3,7 +3,7 @@
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value, start_redis_server};
 use catstore_harness::{
-    Cluster, CmdOutput, Node, SplitCluster, TestEnv, binary, copy_dir, free_port, wait_until,
+    Cluster, CmdOutput, Node, SplitCluster, TestEnv, binary, copy_dir, free_port, run_command, wait_until,
 };
 use serde_json::json;
 
@@ -109,6 +109,73 @@ fn database_is_created_changed_and_dropped() {
     let late = format!("/databases/17?revision={},{}", policy["revision"][0], policy["revision"][1]);
     cluster.server.request("DELETE", &late, &[], None).assert_status(409);
     run(&cluster, "get next --db 17", 0);
+}
+
+#[test]
+fn declaration_waits_for_the_cluster_and_can_be_repeated_and_changed() {
+    let env = TestEnv::new();
+    let port = free_port();
+    let file = env.path("shop.tokens");
+    let [old, new] = [(); 2].map(|()| env.run(&["token", "database"]).assert_exit(0).text());
+    let apply = |options: &str| {
+        let mut command = env.command(binary());
+        command.args(["database", "apply", "--master", &port.to_string()]).args(words(options));
+        command.current_dir(env.path(""));
+        command
+    };
+    let declare = |tokens: &str, options: &str| {
+        std::fs::write(&file, tokens).unwrap();
+        run_command(apply(&format!("shop --tokens shop.tokens{options}")), &[])
+    };
+
+    // A bad file needs no cluster, and is not quoted.
+    for tokens in ["", "catdb_short", &old[6..], &format!("write {old}"), &format!("{old}read {old}")] {
+        let error = declare(tokens, "").assert_exit(2).stderr;
+        assert!(error.contains("shop.tokens") && !error.contains(old[6..].trim()), "{error}");
+    }
+
+    std::fs::write(&file, &old).unwrap();
+    let mut jobs = [(); 2].map(|()| Background::start(apply("shop --tokens shop.tokens --max-size 2MiB")));
+    for job in &mut jobs {
+        job.wait_for(&["waiting"]);
+    }
+    let server = env.node_spec("server", port, &[]).spawn();
+    for job in jobs {
+        job.assert_exit(0);
+    }
+    let log_in = |token: &str| login(&server, &json!({ "token": token.trim() }));
+    let mut application = log_in(&old).unwrap();
+    assert_eq!(application.call(&["SET", "cart", "full"]), Value::ok());
+    let by_hand = env.run_at(&server, &words("database token shop --name reports --json")).json();
+
+    let body = json!({ "tokens": [old.trim()] }).to_string();
+    let refusal = server.request("PUT", "/databases/shop", &[], Some(body.as_bytes())).assert_status(400);
+    assert!(!refusal.text().contains(old.trim()));
+
+    // A refused declaration changes neither the limit nor the tokens.
+    assert!(declare(&new, " --max-size 1MiB").assert_exit(2).stderr.contains("--yes"));
+    declare(&new, " --max-size 1MiB --dry-run").assert_exit(4);
+    declare(&new, " --dry-run").assert_exit(0);
+    run_command(apply("blog --tokens shop.tokens"), &[]).assert_exit(0);
+    assert!(declare(&new, "").assert_exit(4).stderr.contains("blog has this token"));
+    env.run_at(&server, &words("database drop blog --yes")).assert_exit(0);
+    assert!(log_in(&old).is_some() && log_in(&new).is_none());
+    assert_eq!(settings(&server, 16)["policy"]["max_size"], 2 << 20);
+
+    declare(&format!("{new}read {old}"), "").assert_exit(0);
+    assert!(settings(&server, 16)["policy"]["max_size"].is_null());
+    assert!(!application.query("SET cart empty").is_ok_and(|reply| reply == Value::ok()));
+    declare(&new, "").assert_exit(0);
+    run_command(apply("shop/1 --max-size 1MiB --evict"), &[]).assert_exit(0);
+    run_command(apply("shop"), &[]).assert_exit(0);
+    assert!(log_in(&old).is_none() && login(&server, &by_hand).is_some());
+
+    // The client asks the cluster which database the token has.
+    let url = format!("redis://default:{}@{}", new.trim(), server.address());
+    assert_eq!(env.run(&["get", "cart", "--master", &url]).assert_exit(0).text(), "full");
+    env.run(&["put", "page", "cached", "--db", "1", "--master", &url]).assert_exit(0);
+    assert_eq!(server.get("/kv/page?db=shop/1").text(), "cached");
+    assert!(!server.log().contains("catdb"));
 }
 
 #[test]

@@ -622,7 +622,7 @@ fn status_of_a_single_server_needs_no_knowledge_of_clusters() {
 fn cluster_that_awaits_a_restore_tells_applications_to_retry() {
     let env = TestEnv::new();
     let server = env.server(&["--await-restore"]);
-    let reply = Redis::connect(server.port).unwrap().query(&format!("AUTH catdb16_{}", "a".repeat(40)));
+    let reply = Redis::connect(server.port).unwrap().query(&format!("AUTH catdb_{}", "a".repeat(40)));
     reply.unwrap().assert_error("LOADING the cluster was created with --await-restore");
     env.run_at(&server, &["status", "--check"]).assert_exit(3);
 }

@@ -3,7 +3,7 @@
 use super::topology::Standing;
 use super::{Behavior, CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
 use crate::access::Role;
-use crate::api::DATABASE_TOKEN_PREFIX;
+use crate::api::{DATABASE_TOKEN_PREFIX, is_database_token};
 use crate::clock::Instant;
 use crate::error::ErrorCode;
 use crate::kv::types::args::{Args, SYNTAX, excerpt, wrong_arity};
@@ -11,7 +11,6 @@ use crate::kv::types::info::REDIS_VERSION;
 use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::node::Login;
-use crate::node::tokens::is_database_token;
 use crate::server::auth;
 use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::{WRONG_PASSWORD, login_error};

@@ -190,7 +190,7 @@ fn node_that_reaches_no_master_keeps_an_old_token_from_the_next_owner() {
     let master = &fleet.masters[0];
     let stale = &fleet.members[1];
     let old = Token::of(fleet.run(&["database", "create", "old", "--group", "0", "--json"]));
-    assert!(old.0.starts_with("catdb16_"));
+    assert!(old.0.starts_with("catdb_"));
     let mut redis = old.listen(stale, "SET secret old");
     let mut watch = old.watch(stale, "values=true").unwrap();
 
