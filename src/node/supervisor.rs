@@ -159,7 +159,8 @@ fn poll_failure(node: &Node, master: &Master) -> Option<Error> {
 /// Returns whether the other masters have a leader, and have accepted the worker. If they reject the worker too, the
 /// whole directory is at fault.
 fn is_dispensable(node: &Node) -> bool {
-    if !node.as_worker().is_some_and(|worker| worker.heartbeat.is_registered()) {
+    let is_removed = node.index().is_some_and(|index| node.view().is_removed(index));
+    if is_removed || !node.as_worker().is_some_and(|worker| worker.heartbeat.is_registered()) {
         return false;
     }
     let peers = &node.shared.peers;

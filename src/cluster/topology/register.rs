@@ -323,7 +323,10 @@ impl Topology {
             } else {
                 format!("{role} {index}")
             };
-            if request.server_group.is_some() && *reason != RemovalReason::Drained {
+            // A server that is told this joins as a new one.
+            let may_return = *reason != RemovalReason::Drained
+                || role == NodeKind::Worker && self.active_groups().any(|active| active == *group);
+            if request.server_group.is_some() && may_return {
                 return Err(TopologyReply::Outdated { detail: format!("{who} was removed: {reason}") });
             }
             let advice = if request.server_group.is_some() {

@@ -96,6 +96,9 @@ fn check_running(node: &Node) -> Result<()> {
     if node.is_stopping() {
         return Err(Error::new(ErrorCode::Closed, "this node is stopping").hint("use another node"));
     }
+    if node.as_worker().is_some_and(|worker| worker.heartbeat.has_left()) {
+        return Err(Error::new(ErrorCode::Closed, "this node has left its group").hint("use another node"));
+    }
     node.shared.routes.check_formed()
 }
 

@@ -18,10 +18,11 @@ use crate::node::storage::{Handle, Lifecycle as _};
 use crate::parallel::parallel_map;
 use crate::router::Router;
 use crate::rpc::Json;
+use crate::system::Deployment;
 use crate::telemetry::stderr;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -44,6 +45,10 @@ pub struct Heartbeat {
     wakeup: Wakeup,
     /// The start count that the masters have accepted from this process.
     registered: Mutex<Option<u64>>,
+    /// Whether the masters have ever accepted this process.
+    was_member: AtomicBool,
+    /// Whether the worker has been drained, and its group no longer needs it.
+    has_left: AtomicBool,
     last_error: Mutex<Option<Error>>,
     /// When the last successful round began.
     succeeded_at: Mutex<Option<Instant>>,
@@ -75,6 +80,7 @@ impl Heartbeat {
         registered: bool,
     ) -> Result<()> {
         *self.registered.lock() = registered.then_some(request.start_count);
+        self.was_member.store(registered, Ordering::Relaxed);
         let run = move || {
             let mut saved = KnownAddresses::new();
             while !worker.shared.is_stopping() {
@@ -117,6 +123,11 @@ impl Heartbeat {
         self.registered.lock().is_some()
     }
 
+    /// Returns whether the worker has been drained, and only waits to be stopped.
+    pub fn has_left(&self) -> bool {
+        self.has_left.load(Ordering::Relaxed)
+    }
+
     /// Returns whether a master has replied to a heartbeat that was sent at or after `since`.
     pub fn has_succeeded_since(&self, since: Instant) -> bool {
         self.succeeded_at.lock().is_some_and(|start| start >= since)
@@ -151,6 +162,39 @@ impl Heartbeat {
         worker.shared.options.cluster_port.is_some()
             && group.is_none_or(|group| group.members.is_empty())
             && self.dissolved_at.get_or_init(Instant::now).elapsed() < LINGER_TIME
+    }
+
+    /// Returns whether a drained worker should join its group as a new member, because its server has been started again since
+    /// the drain. A group that has been removed does not come back this way: it would attract data.
+    fn is_wanted_back(&self, worker: &Worker) -> bool {
+        let view = worker.shared.view();
+        let group = worker.group().and_then(|group| view.group(group));
+        worker.shared.is_server()
+            && !self.was_member.load(Ordering::Relaxed)
+            && group.is_some_and(|group| !group.members.is_empty() && !group.draining)
+    }
+
+    /// Ends the service of a drained worker. In a container it keeps running, because an exit would lead to a new start.
+    fn leave(&self, worker: &Worker) {
+        if self.has_left.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let who = if worker.shared.is_server() {
+            "this server".to_owned()
+        } else {
+            format!("worker {}", worker.index().unwrap_or_default())
+        };
+        let data = worker.shared.options.data.display();
+        stderr::write(format!("{who} has left its group; its data directory can be deleted: {data}\n"));
+        if Deployment::current().restarts_always() {
+            stderr::write(
+                "it serves no requests; remove its container, or restart it to join again, with an empty volume if its group \
+                 was removed\n"
+                    .to_owned(),
+            );
+        } else {
+            worker.shared.request_stop(Exit::Done);
+        }
     }
 
     /// Runs one round and logs changes in connectivity. Fails only if the worker must exit.
@@ -226,6 +270,7 @@ impl Heartbeat {
             replica.confirm_start()?;
         }
         *self.registered.lock() = Some(request.start_count);
+        self.was_member.store(true, Ordering::Relaxed);
         log::info!("registered with the master");
         worker.promote_if_requested();
         Ok(())
@@ -304,15 +349,8 @@ fn send_heartbeats(worker: &Worker, router: &Router, accepts_delta: bool) -> Res
             return Ok(false);
         }
         Some(_) if reply.is_drained && worker.heartbeat.must_linger(worker) => return Ok(false),
-        Some(_) if reply.is_drained => {
-            let who = if worker.shared.is_server() {
-                "this server".to_owned()
-            } else {
-                format!("worker {}", worker.index().unwrap_or_default())
-            };
-            let data = worker.shared.options.data.display();
-            stderr::write(format!("{who} has left its group; its data directory can be deleted: {data}\n"));
-            worker.shared.request_stop(Exit::Done);
+        Some(_) if reply.is_drained && !worker.heartbeat.is_wanted_back(worker) => {
+            worker.heartbeat.leave(worker);
             return Ok(false);
         }
         // The server joined just before the masters noticed that its group had lost its quorum.

@@ -2,7 +2,9 @@
 //! single member.
 
 use catstore_harness::net::LinkState;
-use catstore_harness::{Fleet, Links, Rng, TestEnv, WAIT_TIMEOUT, fill, listed_keys, wait_until};
+use catstore_harness::{
+    Fleet, Links, Node, Rng, TestEnv, WAIT_TIMEOUT, fill, free_port, listed_keys, wait_until,
+};
 
 #[test]
 #[ignore = "make test-all"]
@@ -35,6 +37,34 @@ fn rebalance_and_drain_move_slots_between_groups() {
     assert_eq!(listed_keys(&first.get("/kv?limit=1000").assert_status(200).json()).len(), 500);
     let output = second.spec.expect_failure().assert_exit(4).stderr;
     assert!(output.contains("this server was removed: drained"), "{output}");
+}
+
+/// Kubernetes restarts a container that exits, and keeps the volumes of the pods that it removes.
+#[test]
+#[ignore = "make test-all"]
+fn drained_server_stays_out_until_it_is_started_again() {
+    let env = TestEnv::new();
+    let founders = env.servers(3, &[]);
+    let peers = founders.iter().map(Node::address).collect::<Vec<_>>().join(",");
+    let spec = env.node_spec("server", free_port(), &["--peers", &peers]);
+    let mut extra = spec.env("CATSTORE_DEPLOYMENT", "kubernetes").spawn();
+    let members = || {
+        let cluster = founders[0].get("/cluster").json();
+        [&cluster["groups"][0]["members"], &cluster["masters"]].map(|list| list.as_array().unwrap().len())
+    };
+    for value in ["first", "second"] {
+        wait_until("the server has joined", || (members() == [4, 4]).then_some(()));
+        env.run_at(&founders[0], &["drain", &extra.address()]).assert_exit(0);
+        wait_until("the server has left", || (extra.get("/readyz").status == 503).then_some(()));
+        founders[0].put("key", value);
+        env.run_at(&founders[0], &["status", "--wait"]).assert_exit(0);
+        extra.get("/livez").assert_status(200);
+        assert_eq!(members(), [3, 3]);
+
+        extra.kill_and_restart();
+        wait_until("the server is ready", || (extra.get("/readyz").status == 200).then_some(()));
+        extra.assert_value("key", value);
+    }
 }
 
 /// The remaining member must receive every acknowledged write before the voter leaves.
