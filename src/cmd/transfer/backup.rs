@@ -19,6 +19,8 @@ use std::fs::File;
 use std::io;
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MIN_KEEP: Duration = Duration::from_secs(5);
@@ -105,18 +107,26 @@ impl Args {
     fn follow(&self, repository: &Path) -> Result<()> {
         crate::cmd::run::demo::exit_with_parent();
         service_manager::report_started_soon();
-        let client = self.client.connect_patiently()?;
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
         let stop = signals::shutdown_flag()?;
+        // It waits for the cluster itself, because a supervisor that restarts it would wait longer each time, up to minutes.
+        progress::wait_for_cluster(|| match self.archive(repository, &stop) {
+            outcome if stop.load(Ordering::Relaxed) => Ok(outcome),
+            outcome => outcome.map(Ok),
+        })?
+    }
+
+    fn archive(&self, repository: &Path, stop: &Arc<AtomicBool>) -> Result<()> {
+        let client = self.client.connect_patiently()?;
         archiver::archive(archiver::Settings {
             client: &client,
             reconnect: &|| self.client.connect_with_timeout(RECONNECT_TIMEOUT),
-            objects: &Objects::open(repository)?.stopped_by(&stop),
+            objects: &Objects::open(repository)?.stopped_by(stop),
             keep: self.keep,
             confirm: &|subject, question| if self.yes { Ok(()) } else { output::confirm(subject, question) },
             takes_new_bases: self.new_base,
-            stop: &stop,
+            stop,
             progress: progress::bytes_bar,
             report: |line| {
                 output::set_status_line(None);
