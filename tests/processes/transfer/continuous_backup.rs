@@ -555,6 +555,46 @@ fn repository_leaves_the_volume_of_a_server_to_the_database() {
 
 #[test]
 #[ignore = "make test-all"]
+fn shorter_retention_is_a_way_out_of_a_full_volume() {
+    let env = TestEnv::new();
+    let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=40m") else { return };
+    let server = env.server(&[]);
+    let location = env.path("disk/backup").to_str().unwrap().to_owned();
+    let repository = Repository { location, ..Repository::directory(&env) };
+    let archiver = repository.follow(&server.address(), &[]);
+    repository.catch_up();
+    let mut rng = Rng::new(1);
+    // What the archiver lags behind does not fit either.
+    for _ in 0..300 {
+        server.put("key", rng.bytes(200 << 10));
+    }
+    wait_until("the status says what to do", || {
+        env.run_at(&server, &["status"]).text().contains("a shorter --keep").then_some(())
+    });
+    assert_eq!(repository.periods().len(), 1, "what was archived remains");
+
+    drop(archiver);
+    server.put("key", "last");
+    // A retention must be at least this long, and shortens nothing until the history is longer.
+    sleep_ms(5000);
+    let mut archiver = repository.follow(&server.address(), &["--keep", "5s", "--yes"]);
+    archiver.wait_for(&["expired chain"]);
+    repository.catch_up();
+
+    // An archiver that had room skips nothing.
+    drop(archiver);
+    let archiver = repository.follow(&server.address(), &["--keep", "1h"]);
+    repository.catch_up();
+    drop(archiver);
+    let archiver = repository.follow(&server.address(), &["--keep", "5s", "--yes"]);
+    repository.catch_up();
+    assert!(!archiver.output.text().contains("there is a gap"));
+    repository.restore(&["--into", "restored/", "--master", &server.address()]).assert_exit(0);
+    server.assert_value("restored/key", "last");
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn archive_does_not_take_the_reserve_of_a_server_on_its_volume() {
     let env = TestEnv::new();
     let Some(_disk) = Tmpfs::mount(env.path("disk"), "size=400m") else { return };

@@ -13,6 +13,7 @@ use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
 use crate::transfer::repository::format::{self, Base, Part, TimelineId};
 use crate::transfer::repository::log_reader;
 use crate::transfer::repository::settings::Recorder;
+use crate::transfer::repository::share::Share;
 use parking_lot::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -118,7 +119,7 @@ impl Archiver<'_> {
         // The base counts only once its manifest exists, so it can still be given up.
         let is_kept = copied.is_ok()
             && snapshot.incarnation == incarnation
-            && await_later_entry(stream, timeline, base.index);
+            && await_later_entry(stream, &self.share, timeline, base.index);
         if !is_kept {
             // What remains is deleted by the next expiry.
             let _ = objects
@@ -191,14 +192,14 @@ impl Archiver<'_> {
 }
 
 /// Waits until an entry after `index` has been archived, which shows that a base at `index` is from the history of `timeline`.
-/// Returns false if the timeline or the stream ends first.
-fn await_later_entry(stream: &Stream, timeline: TimelineId, index: u64) -> bool {
+/// Returns false if the timeline or the stream ends first, or if there is no room: nothing expires during this wait.
+fn await_later_entry(stream: &Stream, share: &Share, timeline: TimelineId, index: u64) -> bool {
     let is_followed = Backoff::up_to(POLL_INTERVAL / 5).poll(|| match *stream.progress.lock() {
         Some(progress) if progress.timeline != timeline => Some(false),
         Some(progress) if progress.archived > index => Some(true),
         Some(_) => {
             stream.is_awaited.store(true, Ordering::Relaxed);
-            stream.has_ended.load(Ordering::Relaxed).then_some(false)
+            (stream.has_ended.load(Ordering::Relaxed) || share.is_exhausted()).then_some(false)
         }
         None => Some(false),
     });

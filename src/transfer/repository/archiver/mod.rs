@@ -151,6 +151,8 @@ struct Archiver<'a> {
     /// Whether data has been written since the last successful inspection.
     needs_inspection: AtomicBool,
     share: Share,
+    /// Whether to give up the entries that wait in the groups' logs, and begin new timelines.
+    skips_backlog: bool,
 }
 
 /// Returns the longest time between two segments of a group.

@@ -70,6 +70,11 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     take_lease(client, first, HoldCommand { archiver: id, action })?;
     let ancestors =
         inventory.lineage(&session).skip(1).filter(|earlier| !earlier.is_lost()).cloned().collect();
+    // After a full repository has been told to keep less, the backlog could take the room of the base that lets chains expire.
+    let parent = session.parent.and_then(|parent| inventory.sessions.get(&parent));
+    let is_shortened = parent.is_some_and(|parent| parent.waived_until < session.waived_until);
+    let skips_backlog =
+        is_shortened && hold.problem.is_some() && Share::has_room_only_for_base(objects, client);
     drop(inventory);
 
     let archiver = Archiver {
@@ -86,6 +91,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
         upload_bytes: AtomicU64::new(0),
         needs_inspection: AtomicBool::new(true),
         share: Share::default(),
+        skips_backlog,
     };
     catalog.problems.iter().for_each(|problem| (settings.report)(&format!("warning: {problem}")));
     (settings.report)(&format!(

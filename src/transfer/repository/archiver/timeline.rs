@@ -52,6 +52,7 @@ impl Follower<'_> {
             until: chain.map_or(0, |chain| chain.until),
             base: chain.map(|chain| LastBase::of(chain.base)),
             chain_bytes: chain.iter().flat_map(|chain| chain.segments).map(|segment| segment.size).sum(),
+            fault: self.archiver.skips_backlog.then_some(Cause::Gap),
             ..self.start()
         });
         Some(true)
