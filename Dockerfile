@@ -1,4 +1,4 @@
-# Build the image with `docker build -t catstore .`. See compose.yaml for a complete cluster.
+# Build the image with `docker build -t catstore .`. docs/containers.md says how to run it.
 #
 # Both base images must be Debian-based, and the runtime image's glibc must be at least as new as the builder's.
 ARG BUILDER_IMAGE=rust:1-bookworm
@@ -19,21 +19,24 @@ LABEL org.opencontainers.image.title="catstore" \
       org.opencontainers.image.description="A distributed key-value store" \
       org.opencontainers.image.licenses="Apache-2.0"
 
-# The health check uses curl. A new named volume inherits the owner of the directory it is mounted on, so
-# both the data directory and the directory for tokens and certificates belong to the catstore user.
+# The health check uses curl, and the Helm chart's proxy is HAProxy. A new named volume inherits the owner and the mode of the
+# directory it is mounted on. /etc/catstore is for the servers' secrets, and /run/catstore for a URL that an application reads.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 \
+    && apt-get install -y --no-install-recommends ca-certificates curl haproxy libstdc++6 \
     && rm -rf /var/lib/apt/lists/* \
     && groupadd --gid 10001 catstore \
     && useradd --uid 10001 --gid 10001 --no-create-home --home-dir /var/lib/catstore \
         --shell /usr/sbin/nologin catstore \
-    && install -d -o catstore -g catstore -m 700 /var/lib/catstore /etc/catstore
+    && install -d -o catstore -g catstore -m 700 /var/lib/catstore /etc/catstore \
+    && install -d -o catstore -g catstore -m 755 /run/catstore
 COPY --from=builder /out/catstore /usr/local/bin/catstore
 COPY --from=builder /out/doc /usr/share/doc/catstore
 
 USER 10001:10001
 # To use another port, set CATSTORE_PORT so that the health check uses it too.
 ENV CATSTORE_DATA=/var/lib/catstore \
+    CATSTORE_DEPLOYMENT=container \
+    CATSTORE_HOST=0.0.0.0 \
     CATSTORE_PORT=3000
 VOLUME /var/lib/catstore
 EXPOSE 3000
@@ -46,4 +49,4 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=60s \
 
 # A node that listens beyond loopback does not start without CATSTORE_TOKEN_FILE or --insecure.
 ENTRYPOINT ["catstore"]
-CMD ["server", "--host", "0.0.0.0"]
+CMD ["server"]

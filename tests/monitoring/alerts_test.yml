@@ -1,6 +1,6 @@
 # Unit tests for `promtool test rules`. Samples are a minute apart. Each test lists every alert that fires, so the
 # series that it does not list are cases that must stay silent.
-rule_files: [../../packaging/prometheus/alerts.yml]
+rule_files: [../../packaging/helm/catstore/files/alerts.yml]
 tests:
   - name: one server of three is dead
     interval: 1m

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from tests.harness import BINARY, ROOT, Cluster, Redis, ReplyError, free_port, http, wait_until
 
-RULES = ROOT / "packaging/prometheus/alerts.yml"
+RULES = ROOT / "packaging/helm/catstore/files/alerts.yml"
 TLS_METRIC = "catstore_certificate_expiry_timestamp_seconds"
 LOAD_SECONDS = 30
 

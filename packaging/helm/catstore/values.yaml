@@ -1,3 +1,5 @@
+# docs/containers.md explains these values, and values.schema.json checks them.
+
 # Build the image from the Dockerfile, and push it to your own registry.
 image:
   repository: catstore
@@ -7,31 +9,89 @@ imagePullSecrets: []
 # This many pods of each group are not updated. While one runs the old release, an upgrade can be rolled back.
 updatePartition: 0
 
-# One StatefulSet per replica group. The first three pods of the first group create the cluster, so keep it first.
-# Run `catstore drain` before you remove a group or lower its number of replicas.
+# Each application gets a database, and a Secret RELEASE-NAME whose key `url` it takes as REDIS_URL. Removing an entry drops
+# nothing, and revokes no token.
+databases: {}
+#  shop:
+#    maxSize: 10GiB
+#    evict: noeviction       # Or allkeys-lru, or volatile-lru.
+#    maxTransactionTime: 2s
+#    group: default          # Moves it to this group. Without the value, it stays where it is.
+#    numbers:                # Further numbers that the application selects.
+#      1: {maxSize: 1GiB, evict: allkeys-lru}
+#    tokens: [first]         # The chart generates a token for each name, and puts the first into the URL.
+#    existingSecret: ""      # Instead, a Secret whose key `tokens` has the file of `catstore database apply --tokens`.
+#    proxyPort: 6380         # By default, the port is derived from the name.
+#    confirm: false          # Whether a limit may be lowered, and eviction turned on.
+
+# Runs HAProxy on every node. Without it, the clients of a node that is off can hang until that node returns.
+proxy:
+  enabled: false
+  resources:
+    requests: {cpu: 50m, memory: 64Mi}
+    limits: {memory: 512Mi}
+
+tls:
+  # Creates a CA, and issues a new certificate at every upgrade.
+  enabled: false
+  # Further names for that certificate, such as that of a load balancer.
+  extraNames: []
+  # Instead, a Secret with the keys tls.crt, tls.key and ca.crt. The certificate must cover *.RELEASE-peers.NAMESPACE.svc and,
+  # for clients, RELEASE.NAMESPACE.svc and RELEASE-proxy.NAMESPACE.svc.
+  existingSecret: ""
+
+# Archives every write, so that mistakes can be undone. Set either `repository` or `volumeSize`.
+backup:
+  # An s3://BUCKET/PREFIX, which also survives the loss of the cluster.
+  repository: ""
+  # A Secret with the AWS_* variables, or a service account that may write to the bucket.
+  existingSecret: ""
+  serviceAccountName: ""
+  # The size of a volume for the repository. It outlives the release.
+  volumeSize: ""
+  storageClassName: ""
+  # Such as 30d. By default it stays as the repository records it, or is 7d for a new one.
+  keep: ""
+  # Whether a shorter `keep` may delete moments, and the repository may change. Otherwise, the archiver refuses to start.
+  confirm: false
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 512Mi}
+
+# One StatefulSet for each replica group. The first three pods of the first group create the cluster. An upgrade drains the
+# pods that a lower number of replicas removes.
 groups:
   - name: default
     replicas: 3
+
+persistence:
+  size: 20Gi
+  storageClassName: "" # Defaults to the cluster's default class.
+
+# catstore sizes its cache and buffers from the memory limit.
+resources:
+  requests: {cpu: "1", memory: 2Gi}
+  limits: {memory: 2Gi}
 
 # Set this to the ID in `catstore status` once the cluster exists. Pods without their volumes then never create another.
 clusterId: ""
 # The ID of the cluster whose volume snapshots this release starts from.
 fromCluster: ""
 # After the loss of every volume, creates a cluster that keeps applications out until `catstore restore` has completed.
-# clusterId and backup can stay as they are.
+# All other values can stay as they are.
 awaitRestore: false
 
+# The port of the Services. The pods always use 3000 among themselves.
 port: 3000
-# More options for `catstore server`, such as ["--dead-after", "2m"].
-extraArgs: []
+service:
+  type: ClusterIP
+  # These go to the Services of the servers and of the proxy.
+  annotations: {}
+  labels: {}
+clusterDomain: cluster.local
 
 tokens:
-  # A Secret whose key `tokens` holds a token file. Without one, a job creates the tokens.
-  existingSecret: ""
-
-tls:
-  # A Secret with the keys tls.crt, tls.key and ca.crt. The certificate must cover *.NAME-peers.NAMESPACE.svc and, for
-  # clients, NAME.NAMESPACE.svc. Without one, traffic is not encrypted.
+  # A Secret whose key `tokens` holds the token file of the servers. Without one, the chart creates RELEASE-tokens.
   existingSecret: ""
 
 sentinel:
@@ -46,36 +106,31 @@ redisCluster:
   enabled: false
   port: 7379
 
-backup:
-  # An s3://BUCKET/PREFIX. With it, every write is archived, and any moment can be restored.
-  repository: ""
-  # Such as 30d. By default it stays as the repository records it, or is 7d for a new one.
-  keep: ""
-  # Whether a shorter `keep` may delete moments. Otherwise, the archiver refuses to start with it.
-  shorten: false
-  # A Secret with the AWS_* variables, or a service account that may write to the bucket.
-  existingSecret: ""
-  serviceAccountName: ""
-  resources:
-    requests: {cpu: 100m, memory: 512Mi}
-    limits: {memory: 512Mi}
-
-persistence:
-  size: 20Gi
-  storageClassName: "" # Defaults to the cluster's default class.
-
-# catstore sizes its cache and buffers from the memory limit.
-resources:
-  requests: {cpu: "1", memory: 2Gi}
-  limits: {memory: 2Gi}
-
 # `required` keeps the pods of a group on different nodes. Use `preferred` on a cluster with fewer nodes.
 antiAffinity: required
+# `required` spreads the pods of a group evenly over the zones, and schedules them only on nodes that have a zone.
+zoneSpread: preferred
+
+# These apply to all pods. The proxy runs on every node, whatever nodeSelector and tolerations say.
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
 
-service:
-  type: ClusterIP
+# More options for `catstore server`, such as ["--watch-history", "1h"].
+extraArgs: []
+# These apply to the servers and to the backup.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
 
 networkPolicy:
   enabled: true
@@ -91,5 +146,10 @@ serviceMonitor:
   enabled: false
   interval: 30s
   labels: {}
-  # A key of a Secret that holds nothing but a token with the read role. Required with tokens.existingSecret.
+  # A key of a Secret that holds nothing but a token with the monitor role. Required with tokens.existingSecret.
   tokenSecret: {name: "", key: token}
+
+# The alert rules cover every release that a Prometheus scrapes, so enable them in one.
+prometheusRule:
+  enabled: false
+  labels: {}

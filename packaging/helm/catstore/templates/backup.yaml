@@ -1,81 +1,98 @@
-{{- if .Values.backup.repository }}
-{{- if not (hasPrefix "s3://" .Values.backup.repository) }}
-{{- fail "backup.repository must start with s3://" }}
+{{- $values := .Values.backup }}
+{{- if and $values.repository $values.volumeSize }}
+{{- fail "set either backup.repository or backup.volumeSize, not both" }}
 {{- end }}
-{{- $name := include "catstore.name" . }}
-{{- $tls := .Values.tls.existingSecret }}
+{{- if or $values.repository $values.volumeSize }}
+{{- $name := printf "%s-backup" (include "catstore.name" .) }}
+{{- $backup := list . "backup" }}
+{{- $repository := $values.repository | default "/var/lib/catstore/repository" }}
+{{- if $values.volumeSize }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: {{ $name }}
+  labels: {{- include "catstore.labels" $backup | nindent 4 }}
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+spec:
+  accessModes: [ReadWriteOnce]
+  {{- with $values.storageClassName }}
+  storageClassName: {{ . }}
+  {{- end }}
+  resources: {requests: {storage: {{ $values.volumeSize }}}}
+---
+{{- end }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: {{ $name }}-backup
-  labels: {{- include "catstore.labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "catstore.labels" $backup | nindent 4 }}
 spec:
   # A cluster admits one archiver.
   replicas: 1
   strategy: {type: Recreate}
   selector:
-    matchLabels: {{- include "catstore.backupSelector" . | nindent 6 }}
+    matchLabels: {{- include "catstore.selector" $backup | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "catstore.backupSelector" . | nindent 8 }}
+      labels: {{- include "catstore.podLabels" $backup | nindent 8 }}
+      annotations: {{ merge (dict "kubectl.kubernetes.io/default-container" "commands") .Values.podAnnotations | toJson }}
     spec:
-      automountServiceAccountToken: false
-      enableServiceLinks: false
-      {{- with .Values.backup.serviceAccountName }}
+      {{- include "catstore.pod" $backup | nindent 6 }}
+      {{- with $values.serviceAccountName }}
       serviceAccountName: {{ . }}
       {{- end }}
-      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      nodeSelector: {{ toJson .Values.nodeSelector }}
-      tolerations: {{ toJson .Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        seccompProfile: {type: RuntimeDefault}
       containers:
-        - name: backup
-          image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-          imagePullPolicy: {{ .Values.image.pullPolicy }}
+        {{- range list "archiver" "commands" }}
+        - name: {{ . }}
+          {{- include "catstore.container" $ | nindent 10 }}
+          {{- if eq . "archiver" }}
           args:
             - backup
-            - --follow
-            - {{ quote .Values.backup.repository }}
-            {{- with .Values.backup.keep }}
-            - --keep
-            - {{ quote . }}
+            - --follow={{ $repository }}
+            {{- with $values.keep }}
+            - --keep={{ . }}
             {{- end }}
-            {{- if .Values.backup.shorten }}
+            {{- if $values.confirm }}
             - --yes
             {{- end }}
-          # `catstore restore` in `kubectl exec` reads these variables too.
-          env:
-            - {name: CATSTORE_MASTER, value: "{{ $name }}.{{ .Release.Namespace }}.svc:{{ .Values.port }}"}
-            - {name: CATSTORE_TOKEN_FILE, value: /etc/catstore/tokens/tokens}
-            {{- if $tls }}
-            - {name: CATSTORE_CA, value: /etc/catstore/tls/ca.crt}
-            {{- end }}
-          {{- with .Values.backup.existingSecret }}
-          envFrom:
-            - secretRef: {name: {{ quote . }} }
+          resources: {{ toJson $values.resources }}
+          {{- else }}
+          # `kubectl exec` runs here, so that `undo` and `restore` work while the archiver fails, and do not take its memory.
+          command:
+            - sh
+            - -c
+            - echo 'This container is for kubectl exec. For the log of the backup, add -c archiver.'; trap exit TERM; sleep infinity & wait
+          resources:
+            requests: {cpu: 10m, memory: 16Mi}
+            limits: {{ toJson ($values.resources.limits | default dict) }}
           {{- end }}
-          resources: {{ toJson .Values.backup.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: scratch, mountPath: /tmp}
-            - {name: tokens, mountPath: /etc/catstore/tokens, readOnly: true}
-            {{- if $tls }}
-            - {name: tls, mountPath: /etc/catstore/tls, readOnly: true}
+          env:
+            - {name: CATSTORE_MASTER, value: {{ include "catstore.peers" $ | quote }}}
+            {{- include "catstore.adminEnv" $ | nindent 12 }}
+            {{- range $.Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
+          {{- with $values.existingSecret }}
+          envFrom:
+            - secretRef: {name: {{ . }}}
+          {{- end }}
+          volumeMounts:
+            {{- include "catstore.adminMounts" $ | nindent 12 }}
+            {{- if $values.volumeSize }}
+            - {name: repository, mountPath: /var/lib/catstore}
+            {{- end }}
+            {{- range $.Values.extraVolumeMounts }}
+            - {{ toJson . }}
+            {{- end }}
+        {{- end }}
       volumes:
-        - {name: scratch, emptyDir: {}}
-        - name: tokens
-          secret: {secretName: {{ include "catstore.tokenSecret" . }}, defaultMode: 288} # 0440
-        {{- if $tls }}
-        - name: tls
-          secret: {secretName: {{ $tls }}, defaultMode: 288, items: [{key: ca.crt, path: ca.crt}]}
+        {{- include "catstore.adminVolumes" $backup | nindent 8 }}
+        {{- if $values.volumeSize }}
+        - {name: repository, persistentVolumeClaim: {claimName: {{ $name }}}}
+        {{- end }}
+        {{- range .Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
 {{- end }}

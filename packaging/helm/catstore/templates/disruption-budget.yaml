@@ -1,10 +1,11 @@
-# One budget covers all groups, because the masters that vote may be in any of them.
+# One budget covers all groups, because the masters that vote may be in any of them. It counts from the values, so a server
+# that `kubectl scale` has removed without a drain uses it up.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: {{ include "catstore.name" . }}
-  labels: {{- include "catstore.labels" . | nindent 4 }}
+  labels: {{- include "catstore.labels" (list . "") | nindent 4 }}
 spec:
-  maxUnavailable: 1
+  minAvailable: {{ sub (include "catstore.servers" . | fromJsonArray | len) 1 }}
   selector:
-    matchLabels: {{- include "catstore.selector" . | nindent 6 }}
+    matchLabels: {{- include "catstore.selector" (list . "") | nindent 6 }}

@@ -1,34 +1,35 @@
 {{- if .Values.networkPolicy.enabled }}
+{{- $name := include "catstore.name" . }}
+{{- $release := dict "app.kubernetes.io/part-of" "catstore" "app.kubernetes.io/instance" .Release.Name }}
+{{- $clients := prepend .Values.networkPolicy.clients (dict "podSelector" (dict "matchLabels" $release)) }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: {{ include "catstore.name" . }}
-  labels: {{- include "catstore.labels" . | nindent 4 }}
+  name: {{ $name }}
+  labels: {{- include "catstore.labels" (list . "") | nindent 4 }}
 spec:
   podSelector:
-    matchLabels: {{- include "catstore.selector" . | nindent 6 }}
+    matchLabels: {{- include "catstore.selector" (list . "") | nindent 6 }}
   policyTypes: [Ingress]
   ingress:
     - ports:
-        - port: {{ .Values.port }}
-        {{- if .Values.sentinel.enabled }}
-        - port: {{ .Values.sentinel.port }}
-        - port: {{ .Values.sentinel.dataPort }}
+        - port: 3000
+        {{- range include "catstore.otherPorts" . | fromJsonArray }}
+        - port: {{ .port }}
         {{- end }}
-        {{- if .Values.redisCluster.enabled }}
-        - port: {{ .Values.redisCluster.port }}
-        {{- end }}
-      from:
-        - podSelector:
-            matchLabels: {{- include "catstore.selector" . | nindent 14 }}
-        {{- if .Values.backup.repository }}
-        - podSelector:
-            matchLabels: {{- include "catstore.backupSelector" . | nindent 14 }}
-        {{- end }}
-        {{- range .Values.networkPolicy.clients }}
-        - {{ toJson . }}
-        {{- end }}
-        {{- if .Values.serviceMonitor.enabled }}
-        - {{ toJson .Values.networkPolicy.prometheus }}
-        {{- end }}
+      from: {{ toJson (ternary (append $clients .Values.networkPolicy.prometheus) $clients .Values.serviceMonitor.enabled) }}
+{{- if .Values.proxy.enabled }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}-proxy
+  labels: {{- include "catstore.labels" (list . "proxy") | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {{- include "catstore.selector" (list . "proxy") | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - from: {{ toJson $clients }}
+{{- end }}
 {{- end }}

@@ -1,17 +1,18 @@
 {{- $name := include "catstore.name" . }}
-{{- $tls := .Values.tls.existingSecret }}
+{{- $tls := include "catstore.tlsSecret" . }}
 {{- $scheme := ternary "HTTPS" "HTTP" (not (empty $tls)) }}
-{{- if not (has .Values.antiAffinity (list "required" "preferred")) }}
-{{- fail "antiAffinity must be required or preferred" }}
-{{- end }}
-{{- range .Values.groups }}
-{{- $selector := printf "%s\ncatstore/group: %q" (include "catstore.selector" $) .name }}
+{{- $servers := list . "" }}
+{{- range include "catstore.groups" . | fromJsonArray }}
+{{- $selector := printf "%s\ncatstore/group: %q" (include "catstore.selector" $servers) .name }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: {{ $name }}-{{ .name }}
-  labels: {{- include "catstore.labels" $ | nindent 4 }}
+  labels: {{- include "catstore.labels" $servers | nindent 4 }}
+  annotations:
+    # files/prepare.sh compares the next values with these.
+    catstore/volumes: {{ include "catstore.volumes" $ | quote }}
 spec:
   serviceName: {{ $name }}-peers
   replicas: {{ .replicas }}
@@ -23,22 +24,13 @@ spec:
     matchLabels: {{- $selector | nindent 6 }}
   template:
     metadata:
-      labels: {{- $selector | nindent 8 }}
+      labels:
+        {{- include "catstore.podLabels" $servers | nindent 8 }}
+        catstore/group: {{ quote .name }}
+      annotations: {{ toJson $.Values.podAnnotations }}
     spec:
-      automountServiceAccountToken: false
-      # A Service named catstore would otherwise set CATSTORE_PORT.
-      enableServiceLinks: false
+      {{- include "catstore.pod" $servers | nindent 6 }}
       terminationGracePeriodSeconds: 15
-      imagePullSecrets: {{ toJson $.Values.imagePullSecrets }}
-      nodeSelector: {{ toJson $.Values.nodeSelector }}
-      tolerations: {{ toJson $.Values.tolerations }}
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile: {type: RuntimeDefault}
       affinity:
         podAntiAffinity:
           {{- if eq $.Values.antiAffinity "required" }}
@@ -57,20 +49,19 @@ spec:
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
-          whenUnsatisfiable: ScheduleAnyway
+          whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" (eq $.Values.zoneSpread "required") }}
           labelSelector:
             matchLabels: {{- $selector | nindent 14 }}
       containers:
         - name: catstore
-          image: {{ $.Values.image.repository }}:{{ $.Values.image.tag | default $.Chart.AppVersion }}
-          imagePullPolicy: {{ $.Values.image.pullPolicy }}
+          {{- include "catstore.container" $ | nindent 10 }}
           args:
             - server
-            - --host=0.0.0.0
             - --advertise=$(POD_NAME).{{ include "catstore.domain" $ }}
             - --peers={{ include "catstore.peers" $ }}
             - --group={{ .name }}
-            - --allow-host={{ $name }},{{ $name }}.{{ $.Release.Namespace }},{{ $name }}.{{ $.Release.Namespace }}.svc
+            - --shared-address={{ include "catstore.host" $ }}:{{ $.Values.port }}
+            - --allow-host={{ include "catstore.serviceNames" $ }}
             {{- if $.Values.sentinel.enabled }}
             - --sentinel-port={{ $.Values.sentinel.port }}
             - --sentinel-name={{ join "," $.Values.sentinel.names }}
@@ -98,26 +89,19 @@ spec:
             # Kubernetes 1.35 and later copy this label from the node. An empty value is ignored.
             - name: CATSTORE_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - {name: CATSTORE_PORT, value: {{ quote $.Values.port }}}
-            - {name: CATSTORE_MASTER, value: "$(POD_NAME).{{ include "catstore.domain" $ }}:{{ $.Values.port }}"}
-            - {name: CATSTORE_DATA, value: /var/lib/catstore}
-            - {name: CATSTORE_TOKEN_FILE, value: /etc/catstore/tokens/tokens}
+            - {name: CATSTORE_MASTER, value: "$(POD_NAME).{{ include "catstore.domain" $ }}"}
+            {{- include "catstore.adminEnv" $ | nindent 12 }}
             {{- if $tls }}
-            - {name: CATSTORE_CA, value: /etc/catstore/tls/ca.crt}
             - {name: CATSTORE_TLS_CERT, value: /etc/catstore/tls/tls.crt}
             - {name: CATSTORE_TLS_KEY, value: /etc/catstore/tls/tls.key}
-            {{- else }}
-            # The URLs of databases name the Service. With TLS, they have the name in the certificate.
-            - {name: CATSTORE_SHARED_ADDRESS, value: "{{ $name }}.{{ $.Release.Namespace }}.svc"}
+            {{- end }}
+            {{- range $.Values.extraEnv }}
+            - {{ toJson . }}
             {{- end }}
           ports:
-            - {name: catstore, containerPort: {{ $.Values.port }}}
-            {{- if $.Values.sentinel.enabled }}
-            - {name: sentinel, containerPort: {{ $.Values.sentinel.port }}}
-            - {name: sentinel-data, containerPort: {{ $.Values.sentinel.dataPort }}}
-            {{- end }}
-            {{- if $.Values.redisCluster.enabled }}
-            - {name: cluster, containerPort: {{ $.Values.redisCluster.port }}}
+            - {name: catstore, containerPort: 3000}
+            {{- range include "catstore.otherPorts" $ | fromJsonArray }}
+            - {name: {{ .name }}, containerPort: {{ .port }}}
             {{- end }}
           livenessProbe:
             httpGet: {path: /livez, port: catstore, scheme: {{ $scheme }}}
@@ -129,22 +113,16 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 2
           resources: {{ toJson $.Values.resources }}
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/catstore}
-            - {name: tokens, mountPath: /etc/catstore/tokens, readOnly: true}
-            {{- if $tls }}
-            - {name: tls, mountPath: /etc/catstore/tls, readOnly: true}
+            {{- include "catstore.adminMounts" $ | nindent 12 }}
+            {{- range $.Values.extraVolumeMounts }}
+            - {{ toJson . }}
             {{- end }}
       volumes:
-        - name: tokens
-          secret: {secretName: {{ include "catstore.tokenSecret" $ }}, defaultMode: 288} # 0440
-        {{- if $tls }}
-        - name: tls
-          secret: {secretName: {{ $tls }}, defaultMode: 288}
+        {{- include "catstore.adminVolumes" $servers | nindent 8 }}
+        {{- range $.Values.extraVolumes }}
+        - {{ toJson . }}
         {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
