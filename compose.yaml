@@ -1,27 +1,27 @@
-# A local cluster: three servers that tolerate the failure of any one.
+# Three servers that tolerate the failure of any one, a database for an application, and a backup. docs/containers.md has the
+# runbooks, and examples/compose-app has one server with an application.
 #
 #   docker compose up --detach --wait
-#   docker compose exec alpha catstore put A happy
 #   docker compose exec alpha catstore status
-#   docker compose exec alpha catstore database create shop
 #
-# The last command prints a URL for the other containers of this project. Its host, catstore, stands for the servers that run.
-#
-# Requests from the host need the token that is generated on the first start:
+# An application in this project mounts the volume `shop`, and finds its URL in the file `url`. Requests from the host need
+# the admin token:
 #
 #   TOKEN=$(docker compose exec -T alpha cat /etc/catstore/token)
-#   curl -H "Authorization: Bearer $TOKEN" http://127.0.0.1:3000/kv/A
-#   REDISCLI_AUTH=$TOKEN redis-cli -p 3000 get A
+#   REDISCLI_AUTH=$TOKEN redis-cli -p 3000 set A happy
 #
-# `docker compose down` keeps the data and the token; add --volumes to delete them.
+# After a change of the image or of the servers' settings, `docker compose up` stops all three at once. To keep serving:
 #
-# Traffic is not encrypted, so ports are published only on 127.0.0.1. See docs/operations/deploy.md for TLS and
-# for clusters that span several machines.
+#   for server in alpha beta gamma; do docker compose up --detach --wait --no-deps $server || break; done
+#
+# Traffic is not encrypted, so ports are published only on 127.0.0.1. `docker compose down` keeps the data, the tokens and the
+# backup; --volumes deletes them all.
 
 name: catstore
 
 x-container: &container
-  build: .
+  image: catstore
+  pull_policy: never
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -32,6 +32,7 @@ x-server: &server
   environment:
     CATSTORE_TOKEN_FILE: /etc/catstore/token
     CATSTORE_SHARED_ADDRESS: catstore
+    CATSTORE_AWAIT_RESTORE: ${CATSTORE_AWAIT_RESTORE:-}
     # These ports are not published, because they send clients to names that only other containers can resolve.
     CATSTORE_SENTINEL_PORT: 26379
     CATSTORE_CLUSTER_PORT: 7379
@@ -39,74 +40,86 @@ x-server: &server
     default:
       aliases: [catstore]
   depends_on:
-    create-token:
+    tokens:
       condition: service_completed_successfully
   restart: unless-stopped
   stop_grace_period: 15s
 
 services:
-  create-token:
+  # Generates the tokens at the first start.
+  tokens:
     <<: *container
-    entrypoint: [sh, -c, "test -f /etc/catstore/token || catstore token /etc/catstore/token"]
+    build: .
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        test -s /etc/catstore/token || catstore token /etc/catstore/token
+        test -s /run/catstore/tokens || catstore token database >/run/catstore/tokens
+        echo "redis://default:$$(head -n 1 /run/catstore/tokens)@catstore:3000" >/run/catstore/url
     network_mode: none
     healthcheck:
       disable: true
     volumes:
       - token:/etc/catstore
+      - shop:/run/catstore
 
   alpha:
     <<: *server
     hostname: alpha
-    ports:
-      - 127.0.0.1:3000:3000
-    volumes:
-      - token:/etc/catstore:ro
-      - alpha:/var/lib/catstore
+    ports: ["127.0.0.1:3000:3000"]
+    volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "alpha:/var/lib/catstore"]
 
   beta:
     <<: *server
     hostname: beta
-    ports:
-      - 127.0.0.1:3001:3000
-    volumes:
-      - token:/etc/catstore:ro
-      - beta:/var/lib/catstore
+    ports: ["127.0.0.1:3001:3000"]
+    volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "beta:/var/lib/catstore"]
 
   gamma:
     <<: *server
     hostname: gamma
-    ports:
-      - 127.0.0.1:3002:3000
-    volumes:
-      - token:/etc/catstore:ro
-      - gamma:/var/lib/catstore
+    ports: ["127.0.0.1:3002:3000"]
+    volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "gamma:/var/lib/catstore"]
 
-  # `docker compose --profile backup up --detach` starts it. The repository is a volume, unless REPOSITORY is an s3:// URL.
+  # Creates the database, or updates it, at every `docker compose up`.
+  databases:
+    <<: *container
+    command: database apply shop --tokens /run/catstore/tokens --max-size 10GiB
+    environment:
+      CATSTORE_MASTER: alpha,beta,gamma
+      CATSTORE_TOKEN_FILE: /etc/catstore/token
+    depends_on: [alpha, beta, gamma]
+    healthcheck:
+      disable: true
+    volumes: ["token:/etc/catstore:ro", "shop:/run/catstore:ro"]
+
+  # Run `history`, `undo` and `restore` here. The repository is a volume, unless REPOSITORY is an s3:// URL.
   backup:
     <<: *container
-    profiles: [backup]
-    command: backup --follow ${REPOSITORY:-/var/lib/catstore/repository} --master alpha:3000,beta:3000,gamma:3000
+    command: backup --follow ${REPOSITORY:-/var/lib/catstore/repository} --keep ${KEEP:-1d}
     environment:
+      - CATSTORE_MASTER=alpha,beta,gamma
       - CATSTORE_TOKEN_FILE=/etc/catstore/token
-      # A restore replays a whole group there.
-      - TMPDIR=/var/lib/catstore
       - AWS_ACCESS_KEY_ID
       - AWS_SECRET_ACCESS_KEY
       - AWS_REGION
       - AWS_ENDPOINT_URL
     depends_on:
-      alpha:
-        condition: service_healthy
+      databases:
+        condition: service_completed_successfully
+        required: false
     healthcheck:
       disable: true
     restart: unless-stopped
-    volumes:
-      - token:/etc/catstore:ro
-      - backup:/var/lib/catstore
+    stop_grace_period: 30s
+    volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "backup:/var/lib/catstore"]
 
 volumes:
-  backup:
-  token:
   alpha:
   beta:
   gamma:
+  backup:
+  scratch:
+  shop:
+  token:
