@@ -28,7 +28,9 @@ from tests.harness.network import Site
 
 from .debian import Host, Terminal, isolate
 
-PAGE = (ROOT / "docs/production.md").read_text()
+# For its section on alerts, the page refers to another.
+ALERTS = re.search(r"(?ms)^## Get alerts\n.*?(?=^## )", (ROOT / "docs/operations/alerts.md").read_text())[0]
+PAGE = (ROOT / "docs/production.md").read_text().replace("## Get alerts\n", ALERTS)
 # Recommended commands that change nothing, and so can be run at once.
 HARMLESS = r"catstore (status|help|database list|restore list)|journalctl|systemctl status"
 # Messages whose command is for a case that does not arise, or that a later section answers.
