@@ -80,6 +80,9 @@ def find_problems(application, operator):
     start, end = application.longest_pause()
     if end - start > MAX_PAUSE + application.spec.own_delay:
         yield f"{name}: paused for {end - start:.1f} s from {operator.clock(start)}"
+        for event in application.events("error") + application.events("exit"):
+            if start <= event.time <= end + 1:
+                yield f"{name}: at {operator.clock(event.time)}, {event.detail[-300:]}"
     for job, accepted_at in application.lost_jobs().items():
         if not operator.may_have_broken_connections(accepted_at):
             yield f"{name}: {job}, which was accepted at {operator.clock(accepted_at)}, never ran"

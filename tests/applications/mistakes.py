@@ -22,6 +22,7 @@ def type_line(line, answer_yes=False):
     command = [BINARY, *shlex.split(line)[1:], *(["--yes"] if answer_yes else [])]
     result = subprocess.run(command, capture_output=True, text=True, timeout=300)
     # A question without a terminal is a usage error, and conflicts are status 1.
+    print(*(f"        {row}\n" for row in result.stdout.splitlines() if row.startswith("conflict")), sep="", end="")
     assert result.returncode in [0, 1] or "--yes" in result.stderr, result.stderr
     return result.stdout + result.stderr
 
