@@ -51,11 +51,16 @@ suite multi-host root 'Test a three-host TLS cluster in network namespaces' '
     use_binary
     scripts/setup multi-host
     python3 -m tests.machines.servers'
-suite helm root 'Check the Helm chart, and run its pods in network namespaces' '
+suite compose root 'Follow docs/containers.md on a Docker engine (needs micromamba)' '
     use_binary
-    scripts/setup multi-host
-    scripts/setup helm
-    PATH="$PATH:$PWD/target/helm/bin:$PWD/target/kubernetes/bin" python3 -m tests.machines.helm'
+    scripts/setup containers
+    scripts/test-clients install-node
+    python3 -m tests.containers.compose'
+suite kubernetes root 'Follow docs/containers.md on three kubelets, while a node is off for ABSENCE=300 seconds (needs micromamba)' '
+    use_binary
+    scripts/setup containers
+    scripts/test-clients install-node
+    python3 -m tests.containers.kubernetes'
 suite sentinel root 'Measure the outage of Sentinel clients, next to Redis' '
     use_binary
     scripts/setup multi-host

@@ -4,6 +4,7 @@ import contextlib
 import ctypes
 import json
 import os
+import shutil
 import sys
 import tempfile
 from pathlib import Path
@@ -110,11 +111,10 @@ class Machine:
 
 
 class Site(contextlib.AbstractContextManager):
-    """A temporary directory and machines. If the `with` block fails, their logs are printed."""
+    """A directory and machines. A `with` block removes the directory, and prints the machines' logs if it fails."""
 
     def __init__(self):
-        self._directory = tempfile.TemporaryDirectory(prefix="catstore-machines-")
-        self.directory, self.machines = Path(self._directory.name), []
+        self.directory, self.machines = Path(tempfile.mkdtemp(prefix="catstore-machines-")), []
         Path("/etc/hosts").write_text("127.0.0.1 localhost\n")
 
     def add(self, name, publish=True):
@@ -128,7 +128,7 @@ class Site(contextlib.AbstractContextManager):
             if error_type and machine.log.exists():
                 print(f"--- {machine.name}", *machine.log.read_text().splitlines()[-25:], sep="\n", file=sys.stderr)
             machine.kill()
-        self._directory.cleanup()
+        shutil.rmtree(self.directory)
 
 
 def status(env):
