@@ -124,10 +124,7 @@ impl Application {
 fn printed_command<'a>(text: &'a str, label: &str) -> Vec<&'a str> {
     let line =
         text.lines().rfind(|line| line.contains(label)).unwrap_or_else(|| panic!("no {label} in {text}"));
-    let words: Vec<&str> = line.split_once("catstore ").unwrap().1.split(' ').collect();
-    // The harness names the cluster.
-    let master = words.iter().position(|word| *word == "--master").unwrap();
-    [&words[..master], &words[master + 2..]].concat()
+    line.split_once("catstore ").unwrap().1.split(' ').collect()
 }
 
 #[test]
