@@ -112,7 +112,8 @@ services:
     healthcheck:
       disable: true
     restart: unless-stopped
-    stop_grace_period: 30s
+    # Compose starts no new server before this has stopped. What it has not archived by then waits in the servers.
+    stop_grace_period: 5s
     volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "backup:/var/lib/catstore"]
 
 volumes:

@@ -78,6 +78,7 @@ services:
     volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "backup:/var/lib/catstore"]
     depends_on: [catstore]
     restart: unless-stopped
+    stop_grace_period: 5s
 
 volumes:
   backup:

@@ -126,7 +126,7 @@ def three_servers(page):
         run("docker", "tag", "catstore:next", "catstore:latest")
         page.type("Upgrade in Compose")
     assert len(run("docker", "ps", "--quiet", "--filter=label=release=next").split()) == 4
-    with writer.measuring("an upgrade of all servers at once", 60):
+    with writer.measuring("an upgrade of all servers at once", 30):
         run("docker", "tag", "catstore:previous", "catstore:latest")
         page.shell("docker compose up --detach --wait")
     with writer.measuring("a lost volume", 15):

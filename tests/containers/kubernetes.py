@@ -238,7 +238,7 @@ def refuse_changes(page, customers):
     kubectl("create", "secret", "generic", "catstore-foreign", "--from-literal=password=secret")
     with customers.measuring("changes are refused, or made with their steps"):
         for setting, advice in [
-            ("tls.enabled=false", "helm uninstall"),
+            ("tls.enabled=false", "uninstall catstore"),
             ("groups[0].name=new,groups[1].name=default", "first entry"),
             ("groups[0].replicas=1", "--accept-fewer-copies"),
             ("databases.shop.tokens={first}", "lock its application out"),
