@@ -1,4 +1,4 @@
-"""The operator flushes queues and deletes sessions by mistake, and then types only `history` and what catstore prints."""
+"""The operator flushes queues and deletes sessions by mistake, and then types only `history`, what catstore prints, and what its conflicts call for."""
 
 import dataclasses
 import re
@@ -62,7 +62,11 @@ def delete_sessions(deployment, application):
     deleted = time.time()
     time.sleep(5)
     history = deployment.run("history", "--db", application.spec.database)
-    type_line(printed(history, "to undo deletions"), answer_yes=True)
+    undo = printed(history, "to undo deletions")
+    output = type_line(undo, answer_yes=True)
+    # A user may have logged in just before the deletion. For that conflict, docs/operations/undo.md starts the period later.
+    for deleted_at in re.findall(r"created and deleted in the period; deleted at (\S+Z)", output):
+        type_line(re.sub(r"--from \S+", f"--from {deleted_at}", undo), answer_yes=True)
     end = time.time()
 
     (application.directory / "audit").touch()
