@@ -590,8 +590,9 @@ impl RevokeArgs {
     fn run(self, client: &Client) -> Result<()> {
         let RevokeArgs { database, name, common } = self;
         let number = client.describe_database(&database)?.database.number;
-        let is_declared =
-            client.tokens(number)?.tokens.iter().any(|token| token.name == name && token.is_declared);
+        // Nothing that only serves a warning may keep a token from being revoked.
+        let tokens = client.tokens(number).unwrap_or_default().tokens;
+        let is_declared = tokens.iter().any(|token| token.name == name && token.is_declared);
         let unconfirmed = client.revoke_token(number, &name)?;
         if is_declared {
             output::eprint_line(
