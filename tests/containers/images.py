@@ -20,7 +20,7 @@ def build(name, context, *options):
     run(*BUILDAH, "build", "--isolation=chroot", "--format=docker", "--layers", "--pull-never", f"--tag={name}", *options, context, timeout=900)
     if name in ARCHIVES:
         ARCHIVES[name].unlink(missing_ok=True)
-        run(*BUILDAH, "push", name, f"docker-archive:{ARCHIVES[name]}:docker.io/library/{name}")
+        run(*BUILDAH, "push", name, f"docker-archive:{ARCHIVES[name]}:{name}")
 
 
 def build_base(name, packages, context):
