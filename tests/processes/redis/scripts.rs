@@ -89,7 +89,8 @@ fn scripts_are_routed_by_their_keys_or_their_database() {
 fn malicious_scripts_write_nothing_and_leave_the_group_available() {
     let cluster = Cluster::start();
     let mut redis = connect(cluster.gateway());
-    let comparisons = format!("local a = ('0'):rep(2e7) local b, x = a .. 1 {}", "x = a < b ".repeat(9000));
+    // A script without a loop or a call. It compares 900 GB, which no machine does within the time limit.
+    let comparisons = format!("local a = ('0'):rep(6e7) local b, x = a .. 1 {}", "x=a<b ".repeat(15_000));
     for attack in [
         "while true do pcall(function() while true do end end) end",
         "local t = {} while true do pcall(function() t[#t + 1] = ('x'):rep(1e6) .. #t end) end",
