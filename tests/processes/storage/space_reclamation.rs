@@ -39,17 +39,20 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 #[test]
 #[ignore = "make test-all"]
 fn followers_reclaim_deleted_values_of_all_sizes() {
+    // An idle replica tolerates 16 MiB of garbage in its index, and as much in its log. The writes fit one segment of the
+    // log, because a recycled file would keep its size.
+    const TOLERATED_BYTES: u64 = 18 * MIB;
     let mut group = Fleet::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();
     let node = &group.members[leader];
     let chunked = Rng::new(2).bytes(12 << 20);
     node.put("kept", &chunked[..1000]);
     node.put("chunked", &chunked);
-    run_on_keys(node, 30_000, "SET", &[&[b'v'; 250]]);
+    run_on_keys(node, 45_000, "SET", &[&[b'v'; 250]]);
     for number in 0..12 {
         node.put(format!("long{number}"), &chunked[..1 << 20]);
     }
-    run_on_keys(node, 30_000, "DEL", &[]);
+    run_on_keys(node, 45_000, "DEL", &[]);
     for key in (0..12).map(|number| format!("long{number}")).chain(["chunked".to_owned()]) {
         node.request("DELETE", &kv(key), &[], None).assert_status(204);
     }
@@ -58,16 +61,17 @@ fn followers_reclaim_deleted_values_of_all_sizes() {
 
     // Check only the followers: the leader retains the snapshots that it sent to them for a minute, and cannot
     // delete its files until then.
-    let wait_for_followers = |directory: &str, limit: u64| {
+    let wait_for_followers = |directory: &str| {
         wait_until(&format!("{directory}/ has shrunk on both followers"), || {
-            (group.members.iter().filter(|node| size(node, directory) < limit).count() >= 2).then_some(())
+            let shrunk = group.members.iter().filter(|node| size(node, directory) < TOLERATED_BYTES);
+            (shrunk.count() >= 2).then_some(())
         });
     };
-    wait_for_followers("state", 5 * MIB);
+    wait_for_followers("state");
     group.gateway().assert_value("kept", &chunked[..1000]);
     // A single live value may keep its whole segment on disk, because the value log tolerates that much garbage.
     group.gateway().request("DELETE", "/kv/kept", &[], None).assert_status(204);
-    wait_for_followers("log", 8 * MIB);
+    wait_for_followers("log");
 }
 
 #[test]
