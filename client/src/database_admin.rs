@@ -135,7 +135,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::NotFound`] if there is no such token, and [`ErrorCode::NoQuorum`] if the masters have no leader.
+    /// - [`ErrorCode::NotFound`] if there is no such token, perhaps because of an attempt whose reply was lost.
+    /// - [`ErrorCode::NoQuorum`] if the masters have no leader.
     pub fn revoke_token(&self, number: u8, name: &str) -> Result<Vec<String>> {
         let path = format!("/tokens/{number}/{}", percent_encode(name.as_bytes()));
         let progress: DatabaseProgress = self.change_database(Method::DELETE, &path, None)?;

@@ -299,7 +299,7 @@ impl Fleet {
     }
 
     /// Returns the index of the server that leads the masters.
-    fn master_leader(&self) -> Option<usize> {
+    pub fn master_leader(&self) -> Option<usize> {
         let status = self.status()?;
         let is_leader = |master: &&Value| master["leader"] == true;
         let leader = status["masters"].as_array()?.iter().find(is_leader)?;

@@ -590,11 +590,17 @@ impl RevokeArgs {
     fn run(self, client: &Client) -> Result<()> {
         let RevokeArgs { database, name, common } = self;
         let number = client.describe_database(&database)?.database.number;
-        // Nothing that only serves a warning may keep a token from being revoked.
+        // A failure to list the tokens must not keep one from being revoked.
         let tokens = client.tokens(number).unwrap_or_default().tokens;
-        let is_declared = tokens.iter().any(|token| token.name == name && token.is_declared);
-        let unconfirmed = client.revoke_token(number, &name)?;
-        if is_declared {
+        let token = tokens.iter().find(|token| token.name == name);
+        let unconfirmed = match client.revoke_token(number, &name) {
+            // An earlier attempt has removed the token, but its reply was lost.
+            Err(error) if error.code() == ErrorCode::NotFound && token.is_some() => {
+                client.await_database(number)?.unconfirmed
+            }
+            result => result?,
+        };
+        if token.is_some_and(|token| token.is_declared) {
             output::eprint_line(
                 "warning: remove the token from its file too, or the next `catstore database apply` enables it again",
             );

@@ -134,26 +134,26 @@ fn server_that_cannot_reach_the_group_of_a_database_hangs_up_on_its_clients() {
 fn server_whose_disk_hangs_does_not_keep_a_revoked_token() {
     let fleet = Fleet::start_slowable(Links::Direct, Vec::new());
     let tokens = ["shop", "blog"].map(|name| create_database(&fleet, name));
-    let leader = fleet.leader();
-    let follower = &fleet.members[fleet.followers(leader)[0]];
-    break_disk(follower);
+    // The worst case: the first revocation is sent to the server whose disk hangs, and has to be repeated elsewhere.
+    let leader = wait_until("the masters have a leader", || fleet.master_leader());
+    let broken = &fleet.members[leader];
+    let healthy = &fleet.members[fleet.followers(leader)[0]];
+    break_disk(broken);
     wait_until("the replica has stopped", || {
-        follower.put("key", "value");
-        follower.log().contains("the store stopped").then_some(())
+        healthy.request("PUT", "/kv/key", &[], Some(b"value"));
+        broken.log().contains("the store stopped").then_some(())
     });
 
     // The first revocation blocks the heartbeats, so the server never hears of the second.
-    set_sync_delay(follower, 1_000_000);
-    let healthy = &fleet.members[leader];
+    set_sync_delay(broken, 1_000_000);
     for name in ["shop", "blog"] {
         fleet.env.run_at(healthy, &["database", "revoke", name, "default"]).assert_exit(0);
     }
     for token in tokens {
         wait_until("the token is refused", || {
             let bearer = format!("Bearer {token}");
-            let status =
-                follower.request("PUT", "/kv/cart", &[("Authorization", &bearer)], Some(b"x")).status;
-            let reply = Redis::connect(follower.port).unwrap().query(&format!("AUTH {token}"));
+            let status = broken.request("PUT", "/kv/cart", &[("Authorization", &bearer)], Some(b"x")).status;
+            let reply = Redis::connect(broken.port).unwrap().query(&format!("AUTH {token}"));
             (status >= 400 && reply.ok() != Some(Value::ok())).then_some(())
         });
     }
