@@ -6,6 +6,7 @@
 //! checksum of the stored chunks matches the checksum of the source.
 
 use crate::Client;
+use crate::api::UploadList;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::http::{AttemptError, NodeRequest, NodeResponse};
 use crate::kv::{PutOptions, PutResponse, key_path, not_found_as_none, parse_put_response, percent_encode};
@@ -80,38 +81,66 @@ impl Client {
         let parse_count = |response: NodeResponse| response.json::<u64>();
         let status =
             self.execute(Target::Key(key), &NodeRequest::idempotent(Method::GET, &path), parse_count);
-        let mut stored_chunks = not_found_as_none(status)?.unwrap_or_default();
-        loop {
-            let result = self
-                .send_chunks(key, &path, ChunkReader::new(file, length, stored_chunks), &options)
-                .and_then(|checksum| {
-                    let path =
-                        format!("{path}&size={length}&checksum={checksum:08x}{}", options.ttl_query('&'));
-                    let definitive_errors =
-                        &[ErrorCode::ConditionFailed, ErrorCode::NotFound, ErrorCode::Conflict];
-                    let request = NodeRequest::write(Method::POST, path, definitive_errors);
-                    self.execute_write(Target::Key(key), options.apply_to(request, &[]), |response| {
-                        parse_put_response(&response)
-                    })
-                });
-            match result {
-                // The chunks of the earlier upload belong to different content or have expired.
-                Err(error)
-                    if stored_chunks > 0
-                        && matches!(error.code(), ErrorCode::Conflict | ErrorCode::NotFound) =>
-                {
-                    log::info!("restarting the upload: {error}");
-                    not_found_as_none(self.execute(
-                        Target::Key(key),
-                        &NodeRequest::idempotent(Method::DELETE, &path),
-                        ignore_response,
-                    ))?;
-                    file.seek(SeekFrom::Start(start)).map_err(read_error)?;
-                    stored_chunks = 0;
-                }
-                result => return result,
-            }
+        let stored_chunks = not_found_as_none(status)?.unwrap_or_default();
+        let mut result = self.send_value(key, &path, ChunkReader::new(file, length, stored_chunks), &options);
+
+        // The stored chunks belong to different content, or the cluster has discarded them.
+        if let Err(error) = &result
+            && matches!(error.code(), ErrorCode::Conflict | ErrorCode::NotFound)
+        {
+            log::info!("restarting the upload: {error}");
+            self.abort_upload(key, &path)?;
+            file.seek(SeekFrom::Start(start)).map_err(read_error)?;
+            result = self.send_value(key, &path, ChunkReader::new(file, length, 0), &options);
         }
+
+        // Nobody could resume an upload with a random ID. If the group is unavailable, it discards the chunks later.
+        if options.upload_id.is_none() && result.as_ref().is_err_and(|error| !error.is_transient()) {
+            let _ = self.abort_upload(key, &path);
+        }
+        result
+    }
+
+    /// Returns the unfinished uploads of the database.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a group of the database is unavailable.
+    pub fn uploads(&self) -> Result<UploadList> {
+        let path = format!("/uploads?db={}", self.database_number());
+        self.execute(Target::Any, &NodeRequest::idempotent(Method::GET, path), NodeResponse::json)
+    }
+
+    /// Discards the unfinished upload that has the `id` in [`Client::uploads`], or all of them. Returns what was discarded.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::NotFound`] if there is no upload with this ID. Also fails if a group of the database is unavailable.
+    pub fn abort_uploads(&self, id: Option<&str>) -> Result<UploadList> {
+        let id = percent_encode(id.unwrap_or("all").as_bytes());
+        let path = format!("/uploads/{id}?db={}", self.database_number());
+        self.execute(Target::Any, &NodeRequest::idempotent(Method::DELETE, path), NodeResponse::json)
+    }
+
+    fn abort_upload(&self, key: &[u8], path: &str) -> Result<()> {
+        let request = NodeRequest::idempotent(Method::DELETE, path);
+        not_found_as_none(self.execute(Target::Key(key), &request, ignore_response)).map(drop)
+    }
+
+    /// Sends the missing chunks, and makes them the value of `key`.
+    fn send_value(
+        &self,
+        key: &[u8],
+        path: &str,
+        chunks: ChunkReader<'_>,
+        options: &PutOptions<'_>,
+    ) -> Result<PutResponse> {
+        let length = chunks.length;
+        let checksum = self.send_chunks(key, path, chunks, options)?;
+        let path = format!("{path}&size={length}&checksum={checksum:08x}{}", options.ttl_query('&'));
+        let definitive_errors = &[ErrorCode::ConditionFailed, ErrorCode::NotFound, ErrorCode::Conflict];
+        let request = options.apply_to(NodeRequest::write(Method::POST, path, definitive_errors), &[]);
+        self.execute_write(Target::Key(key), request, |response| parse_put_response(&response))
     }
 
     /// Sends the chunks that the server does not have yet, and returns the checksum of the complete value.

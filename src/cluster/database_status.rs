@@ -106,6 +106,7 @@ fn describe(topology: &Topology, reports: &[&WorkerReport], number: u8) -> Datab
         groups: owners.into_iter().collect(),
         keys: total.as_ref().map(|total| total.keys),
         bytes,
+        upload_bytes: total.as_ref().map_or(0, |total| total.upload_bytes),
         evicted_keys: total.map_or(0, |total| total.evicted_keys),
         whole_uses,
         ..DatabaseStatus::default()
@@ -129,6 +130,7 @@ fn add_up(reports: &[&WorkerReport], number: u8) -> Option<DatabaseReport> {
         if let Some(part) = report.databases.iter().find(|part| part.number == number) {
             total.keys += part.keys;
             total.bytes += part.bytes;
+            total.upload_bytes += part.upload_bytes;
             total.evicted_keys += part.evicted_keys;
         }
     }

@@ -30,7 +30,7 @@ use crate::kv;
 use admin::{activity, database, maintenance, rebalance, settings, status, token, verify};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use keys::{get, list, put, stat, usage, watch};
+use keys::{get, list, put, stat, uploads, usage, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
 use terminal::output;
@@ -85,9 +85,14 @@ pub enum CliCommand {
     List(list::Args),
     /// Show keys and bytes by prefix, and the largest keys
     ///
-    /// Groups the keys of a database at the first `:` or `/` after PREFIX. The sizes add up to that of the database,
-    /// except for unfinished uploads.
+    /// Groups the keys of a database at the first `:` or `/` after PREFIX. Together with the unfinished uploads, the sizes
+    /// add up to that of the database.
     Du(usage::Args),
+    /// List or abort the unfinished uploads of a database
+    ///
+    /// Their chunks count toward the size limit. An upload also goes with a flush, after an idle hour, and after five
+    /// idle seconds if a write needs its room.
+    Uploads(uploads::Args),
     /// Print changes to keys as they happen
     ///
     /// Prints the event (put, delete or expire), key, version, type and, with --values, the value, separated by
@@ -216,6 +221,7 @@ impl Cli {
             CliCommand::Delete(args) => args.run(),
             CliCommand::List(args) => args.run(),
             CliCommand::Du(args) => args.run(),
+            CliCommand::Uploads(args) => args.run(),
             CliCommand::Watch(args) => args.run(),
             CliCommand::Database(command) => command.run(),
             CliCommand::Clear(args) => args.run(),
@@ -265,6 +271,7 @@ impl Cli {
         match &self.command {
             CliCommand::List(args) => args.json,
             CliCommand::Du(args) => args.json,
+            CliCommand::Uploads(args) => args.json,
             CliCommand::History(args) => args.json,
             CliCommand::Stat(args) => args.json,
             CliCommand::Status(args) => args.json,

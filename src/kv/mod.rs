@@ -69,6 +69,7 @@ pub use script::{
 pub use tree::Sizes as TreeSizes;
 pub use txn::clients::{receipts, sessions};
 pub use txn::collection::hashed::{self, ScanOptions};
+pub use txn::reclaim::uploads::STREAMED_TTL_MS;
 pub use txn::strings::chunks::{self, UploadId};
 pub use txn::{
     Audience, Config, DatabaseNames, Limits, Published, ScanCursors, ScriptConfig, ScriptHandler,

@@ -109,6 +109,8 @@ pub struct DatabaseReport {
     /// The logical size in bytes: keys, values and unfinished uploads. While only some slots of database 0 migrate,
     /// both groups count the rows that they store of them.
     pub bytes: u64,
+    /// The part of `bytes` that is in unfinished uploads.
+    pub upload_bytes: u64,
     /// The number of keys that have been evicted.
     pub evicted_keys: u64,
     /// The [`DatabasePolicy::revision`] that the group enforces.
@@ -153,6 +155,8 @@ pub struct DatabaseStatus {
     pub keys: Option<u64>,
     /// The logical size in bytes, if `keys` is known and the database is not both spread and migrating.
     pub bytes: Option<u64>,
+    /// The part of `bytes` that is in unfinished uploads.
+    pub upload_bytes: u64,
     /// The number of keys that have been evicted.
     pub evicted_keys: u64,
     /// An estimate from a sample of the last ten seconds. It omits the clients of other separate masters.
@@ -185,7 +189,9 @@ impl DatabaseStatus {
     /// Returns whether writes fail at the size limit. A single value that is too large does not count.
     pub fn refuses_writes(&self) -> bool {
         let policy = self.settings.policy;
-        let is_beyond_limit = self.bytes.zip(policy.max_size).is_some_and(|(bytes, limit)| bytes > limit);
+        // Uploads that have stopped give way to the next write.
+        let key_bytes = self.bytes.map(|bytes| bytes.saturating_sub(self.upload_bytes));
+        let is_beyond_limit = key_bytes.zip(policy.max_size).is_some_and(|(bytes, limit)| bytes > limit);
         is_beyond_limit && !policy.evict.is_on() || self.rejects_writes && self.is_nearly_full()
     }
 

@@ -56,7 +56,7 @@ pub use status::{
     MasterStatus, MasterStatusEntry, NodeEntry, SnapshotProgress, WorkerReport, WorkerStatus,
 };
 pub use tokens::{DATABASE_TOKEN_PREFIX, TokenSecret, is_database_token};
-pub use usage::{LARGEST_KEYS, Usage, UsageEntry, UsagePage, keep_largest};
+pub use usage::{LARGEST_KEYS, UnfinishedUpload, UploadList, Usage, UsageEntry, UsagePage, keep_largest};
 pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, VerificationState, VerificationStats};
 pub use view::{ClusterView, GroupView, MemberView};
 

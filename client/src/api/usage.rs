@@ -72,3 +72,55 @@ pub struct UsagePage {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<JsonBytes>,
 }
+
+/// The number of uploads in [`UploadList::largest`].
+const LARGEST_UPLOADS: usize = 1000;
+
+/// An upload whose chunks take space in a database, although they are not the value of a key yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnfinishedUpload<Name = JsonBytes> {
+    /// Identifies the upload in [`Client::abort_uploads`](crate::Client::abort_uploads).
+    pub id: String,
+    /// The first 256 bytes of the key.
+    pub key: Name,
+    /// The size of the chunks that have arrived.
+    pub bytes: u64,
+    /// The time since the last chunk arrived, in milliseconds.
+    pub idle_ms: u64,
+    /// Whether its client can continue it with another request.
+    pub is_resumable: bool,
+}
+
+/// Some unfinished uploads of a database.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadList<Name = JsonBytes> {
+    /// The number of uploads.
+    pub count: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// Up to 1,000 of them, largest first.
+    pub largest: Vec<UnfinishedUpload<Name>>,
+}
+
+impl<Name> UploadList<Name> {
+    /// Creates the list of `uploads`.
+    pub fn of(uploads: Vec<UnfinishedUpload<Name>>) -> UploadList<Name> {
+        let bytes = uploads.iter().map(|upload| upload.bytes).sum();
+        let mut list = UploadList { count: uploads.len() as u64, bytes, largest: uploads };
+        list.keep_largest();
+        list
+    }
+
+    /// Adds other uploads.
+    pub fn merge(&mut self, other: UploadList<Name>) {
+        self.count += other.count;
+        self.bytes += other.bytes;
+        self.largest.extend(other.largest);
+        self.keep_largest();
+    }
+
+    fn keep_largest(&mut self) {
+        self.largest.sort_by_key(|upload| std::cmp::Reverse(upload.bytes));
+        self.largest.truncate(LARGEST_UPLOADS);
+    }
+}

@@ -53,6 +53,9 @@ fn policy_notes(database: &DatabaseStatus) -> Vec<String> {
     let mut notes = Vec::new();
     notes.extend(policy.dropping.then(|| "dropping".to_owned()));
     notes.extend(database.refuses_writes().then(|| "full".to_owned()));
+    if database.upload_bytes > 0 {
+        notes.push(format!("{} in unfinished uploads", format_bytes(database.upload_bytes)));
+    }
     match policy.evict {
         Eviction::Off => {}
         Eviction::AllKeys => notes.push("evicts".to_owned()),

@@ -10,7 +10,7 @@ use std::path::Path;
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Set up and run", &["server", "master", "worker", "demo", "database", "token", "completions"]),
     ("Read and write keys", &["put", "put-file", "get", "stat", "list", "watch", "delete", "clear"]),
-    ("Monitor", &["status", "top", "slowlog", "du", "bench"]),
+    ("Monitor", &["status", "top", "slowlog", "du", "uploads", "bench"]),
     ("Back up, undo and move data", &["backup", "restore", "history", "undo", "import", "export"]),
     ("Scale and repair", &["settings", "rebalance", "drain", "verify", "promote", "close", "open"]),
 ];
@@ -48,7 +48,7 @@ fn overview(command: &Command) -> String {
     let literal = command.get_styles().get_literal();
     let about = |command: &Command| command.get_about().map(ToString::to_string).unwrap_or_default();
     let usage = format!("{header}Usage:{header:#} catstore <COMMAND | --help | --version>");
-    let mut lines = vec![about(command), String::new(), usage, String::new()];
+    let mut lines = vec![about(command), usage, String::new()];
     for (heading, names) in GROUPS {
         lines.push(format!("{header}{heading}:{header:#}"));
         for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {

@@ -5,5 +5,6 @@ pub mod get;
 pub mod list;
 pub mod put;
 pub mod stat;
+pub mod uploads;
 pub mod usage;
 pub mod watch;

@@ -47,7 +47,7 @@ pub struct FileArgs {
     /// File or pipe to upload
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Has no effect: an upload interrupted within the last hour always resumes
+    /// Has no effect: an interrupted upload always resumes, if the cluster still has it
     #[arg(long = "resume")]
     _resume: bool,
     #[command(flatten)]

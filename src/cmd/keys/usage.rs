@@ -1,11 +1,13 @@
 //! `catstore du [PREFIX]`: shows what takes up the space of a database.
 
-use crate::api::{KeyType, Usage, UsageEntry};
+use super::uploads;
+use crate::api::{KeyType, UploadList, Usage, UsageEntry};
 use crate::client::UsageOptions;
 use crate::cmd::options::{ClientArgs, DatabaseArgs, arg_bytes};
 use crate::cmd::terminal::output;
 use crate::encoding::text::{self, or_dash};
 use crate::error::Result;
+use serde_json::json;
 use std::ffi::OsString;
 
 /// Arguments of `catstore du`.
@@ -43,12 +45,25 @@ impl Args {
         let pattern = self.pattern.map(|pattern| arg_bytes(&pattern).to_vec());
         let options = UsageOptions { pattern, key_type: self.key_type, limit: self.limit };
         let usage = client.usage(arg_bytes(&self.prefix), &options)?;
-        if self.json { output::write_json(&usage) } else { output::write(render(&usage).as_bytes()) }
+
+        // Uploads are no keys yet, so they belong only to the sum of the whole database.
+        let is_filtered = !self.prefix.is_empty() || options.pattern.is_some() || options.key_type.is_some();
+        let uploads = if is_filtered { UploadList::default() } else { client.uploads()? };
+        if self.json {
+            let mut document = json!(usage);
+            document["upload_bytes"] = uploads.bytes.into();
+            return output::write_json(&document);
+        }
+        output::write(render(&usage, &uploads).as_bytes())
     }
 }
 
-fn render(usage: &Usage) -> String {
-    let mut out = format!("{}, {}\n", text::pluralize(usage.keys, "key"), text::format_bytes(usage.bytes));
+fn render(usage: &Usage, uploads: &UploadList) -> String {
+    let mut out = format!("{}, {}", text::pluralize(usage.keys, "key"), text::format_bytes(usage.bytes));
+    if uploads.count > 0 {
+        out += &format!(", and {} (see `catstore uploads`)", uploads::summary(uploads));
+    }
+    out.push('\n');
     if !usage.entries.is_empty() {
         let row = |bytes: u64, keys: u64, name: &str| {
             let percent = 100.0 * bytes as f64 / usage.bytes.max(1) as f64;

@@ -82,7 +82,7 @@ impl Txn<'_> {
         };
         adjust_quota(self, Counted::Uploads, UploadId(*id).tenant(), 1)?;
         let mut upload = Upload::decode(value)?;
-        upload.expires = to_local_time(upload.expires);
+        upload.last_write = to_local_time(upload.last_write);
         self.counters_mut().unreferenced += 1;
         self.counters_mut().unreferenced_bytes += upload.bytes();
         self.count_uploaded(slot, upload.bytes() as i64);

@@ -39,5 +39,5 @@ pub use message::{MAX_CHANNEL_BYTES, MAX_CHANNEL_LEN, MIN_CHANNEL_COST, Message,
 pub use notification::{NOTIFICATION_CHANNELS, Notification, NotifyFlags};
 pub use reply::{ChunkedValue, Outcome, Pin, PinGuard, PinLease, Reply, Value, ValueData};
 pub use selection::{Order, Selection, StreamedReply};
-pub use summary::{GroupCounts, GroupUsage, Head, ListEntry, Page};
+pub use summary::{GroupCounts, GroupUploads, GroupUsage, Head, ListEntry, Page};
 pub use whole_use::{UseKind, WholeUse};

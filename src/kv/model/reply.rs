@@ -3,7 +3,7 @@
 use super::command_error::CommandError;
 use super::migrations::TargetState;
 use super::selection::StreamedReply;
-use super::summary::{GroupCounts, GroupUsage, Page};
+use super::summary::{GroupCounts, GroupUploads, GroupUsage, Page};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode};
 use crate::store::record::{ChunkLayout, Meta};
@@ -71,6 +71,8 @@ pub enum Reply {
     Streamed(Box<StreamedReply>),
     /// One group's keys and bytes by prefix.
     Usage(Box<GroupUsage>),
+    /// One group's unfinished uploads.
+    Uploads(Box<GroupUploads>),
 }
 
 impl Reply {
@@ -102,6 +104,7 @@ impl Reply {
                 Reply::Page(page) => page.entries.iter().map(super::summary::ListEntry::weight).sum(),
                 Reply::Streamed(streamed) => size_of::<StreamedReply>() + streamed.head.size(),
                 Reply::Usage(usage) => usage.size(),
+                Reply::Uploads(uploads) => uploads.size(),
                 _ => 0,
             }
     }

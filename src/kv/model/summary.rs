@@ -3,7 +3,7 @@
 use super::counters::DatabaseCounts;
 use super::migrations::{Departure, OwnershipPeriod};
 use crate::api::slots::database_slots;
-use crate::api::{SlotSet, Usage};
+use crate::api::{SlotSet, UploadList, Usage};
 use crate::encoding::codec::Blob;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
@@ -73,6 +73,23 @@ impl GroupUsage {
             .chain(&self.usage.largest)
             .map(|entry| size_of_val(entry) + entry.name.len())
             .sum()
+    }
+}
+
+/// The unfinished uploads that one group has of a database. Names lack the prefix of the database.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupUploads {
+    pub list: UploadList<Vec<u8>>,
+    /// See [`Page::slots`].
+    pub slots: SlotSet,
+    /// The slots that the group gave away last.
+    pub departure: Option<Departure>,
+}
+
+impl GroupUploads {
+    /// Returns the approximate memory usage in bytes.
+    pub fn size(&self) -> usize {
+        self.list.largest.iter().map(|upload| size_of_val(upload) + upload.id.len() + upload.key.len()).sum()
     }
 }
 

@@ -602,7 +602,7 @@ fn upload_either_stores_a_value_or_leaves_no_rows() {
     assert_eq!(group.value("k").unwrap(), b"abc");
     group.check_counts();
     group.run(delete("k"));
-    group.clean_up_after(types::upload::UPLOAD_TTL_MS);
+    group.clean_up_after(txn::reclaim::uploads::RESUMABLE_TTL_MS);
     assert_eq!((group.rows().len(), group.machine.size_of_state()), (1, 0));
 }
 

@@ -20,7 +20,7 @@ const MIN_GARBAGE_BYTES: u64 = 16 << 20;
 pub enum Shortage {
     /// It evicts, and is above its limit.
     Overfull(u8),
-    /// A write has been rejected, but the database may have expired keys.
+    /// A write has been rejected, but the database may have expired keys or idle uploads.
     Full { database: u8, missing_bytes: u64 },
     /// See [`Txn::has_too_much_garbage`].
     Garbage(u8),
@@ -144,6 +144,8 @@ impl Txn<'_> {
             } else if self.has_written_more_than(database, state.limit())? {
                 return Err(self.database_full(database, "the value alone", "store a smaller one"));
             } else if change.uploading > 0 && count.uploading.unsigned_abs() > state.limit() {
+                let missing_bytes = count.uploading.unsigned_abs() - state.limit();
+                shortages.push(Shortage::Full { database, missing_bytes });
                 return Err(self.database_full(database, "the values being uploaded", "upload less"));
             } else if overshoot > state.excess {
                 shortages.push(Shortage::Overfull(database));
@@ -176,7 +178,14 @@ impl Txn<'_> {
         } else if self.is_refused_when_full || overshoot > state.excess + state.headroom() {
             shortages
                 .push(Shortage::Full { database, missing_bytes: overshoot.saturating_sub(added).max(1) });
-            return Err(self.database_full(database, "the data", "delete keys"));
+            // The writer's own upload is no news to it.
+            let has_other_uploads = count.uploading.unsigned_abs() > upload_bytes;
+            let advice = if has_other_uploads {
+                "delete keys, retry once the unfinished uploads have ended (see `catstore uploads`)"
+            } else {
+                "delete keys"
+            };
+            return Err(self.database_full(database, "the data", advice));
         }
         Ok(())
     }

@@ -53,6 +53,7 @@ impl Published {
                 number,
                 keys: (count.keys + dead).unsigned_abs(),
                 bytes: count.bytes.unsigned_abs(),
+                upload_bytes: count.uploading.unsigned_abs(),
                 evicted_keys: count.evicted.unsigned_abs(),
                 revision: self.control.policy(number).revision,
             }

@@ -8,14 +8,17 @@ use super::args::{Args, SYNTAX};
 use super::restore::RestoreCommand;
 use super::usage::UsageQuery;
 use crate::access::Databases;
-use crate::api::SlotSet;
 use crate::api::slots::{DATABASE_MARKER, database_of_prefix, database_slots, slot, slots_in};
+use crate::api::{SlotSet, UnfinishedUpload, UploadList};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::entry::FlushCause;
 use crate::kv::model::{
-    CommandError, DatabaseCounts, Failure, GroupCounts, Key, ListEntry, Page, Reply, cross_slot, first_slot,
+    CommandError, DatabaseCounts, Failure, GroupCounts, GroupUploads, Key, ListEntry, Page, Reply,
+    cross_slot, first_slot,
 };
+use crate::kv::txn::reclaim::uploads::FoundUpload;
+use crate::kv::txn::strings::chunks::{UploadId, discard_upload};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
@@ -36,7 +39,7 @@ pub enum KeyspaceCommand {
     List(ListQuery),
     /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See [`visible_counts`].
     Count(SlotSet),
-    /// Removes the keys that the group owns of some databases. Replies like `Count`, with the keys that there were before.
+    /// Removes the keys and uploads that the group has of some databases. Replies like `Count`, with the keys that there were before.
     Flush(Box<FlushQuery>),
     /// A flush in `MULTI` or a script. Like `Flush`, but needs all of the databases in one group, and replies `OK`.
     FlushWhole(Databases),
@@ -50,6 +53,10 @@ pub enum KeyspaceCommand {
     /// Replies with [`Reply::Usage`].
     Usage(Box<UsageQuery>),
     Restore(RestoreCommand),
+    /// Replies with the unfinished uploads of a database, as [`Reply::Uploads`].
+    ListUploads(u8),
+    /// Discards the unfinished upload with this ID, or all of the database. Replies like `ListUploads`, with those.
+    AbortUploads(u8, Option<UploadId>),
 }
 
 /// The arguments of a flush in one group.
@@ -92,8 +99,15 @@ impl KeyspaceCommand {
 
     pub(crate) fn is_read(&self) -> bool {
         match self {
-            Self::List(_) | Self::Usage(_) | Self::Count(_) | Self::Head | Self::ArchiveTime => true,
-            Self::Flush(_) | Self::FlushWhole(_) | Self::Clear | Self::Hold(_) => false,
+            Self::List(_)
+            | Self::Usage(_)
+            | Self::Count(_)
+            | Self::Head
+            | Self::ArchiveTime
+            | Self::ListUploads(_) => true,
+            Self::Flush(_) | Self::FlushWhole(_) | Self::Clear | Self::Hold(_) | Self::AbortUploads(..) => {
+                false
+            }
             Self::Restore(command) => command.is_read(),
         }
     }
@@ -107,7 +121,9 @@ impl KeyspaceCommand {
             | Self::ArchiveTime
             | Self::Flush(_)
             | Self::FlushWhole(_)
-            | Self::Hold(_) => false,
+            | Self::Hold(_)
+            | Self::ListUploads(_)
+            | Self::AbortUploads(..) => false,
             Self::Clear => true,
             Self::Restore(command) => !command.is_read(),
         }
@@ -124,6 +140,9 @@ impl KeyspaceCommand {
             }
             Self::FlushWhole(databases) => {
                 databases.iter().try_for_each(|database| caller.check_database(Some(database)))
+            }
+            Self::ListUploads(database) | Self::AbortUploads(database, _) => {
+                caller.check_database(Some(*database))
             }
             Self::Clear => caller.check_database(None),
         }?;
@@ -153,6 +172,16 @@ impl KeyspaceCommand {
                 .map_or(Reply::Nil, |_| Reply::Integer(txn.wall_clock() as i64))),
             Self::Hold(command) => command.execute(txn),
             Self::Restore(command) => command.execute(txn),
+            Self::ListUploads(database) => {
+                txn.check_unfrozen(&database_slots(*database))?;
+                let uploads = txn.unfinished_uploads(*database)?;
+                uploads_reply(txn, uploads)
+            }
+            Self::AbortUploads(database, only) => {
+                check_writable(txn, Databases::only(*database))?;
+                let aborted = abort_uploads(txn, *database, *only)?;
+                uploads_reply(txn, aborted)
+            }
         }
     }
 }
@@ -290,10 +319,56 @@ fn check_unlocked(txn: &Txn<'_>, databases: Databases) -> Result<(), Error> {
     lock.map_or(Ok(()), |lock| Err(lock.error_for(txn.caller())))
 }
 
-fn flush(txn: &mut Txn<'_>, databases: Databases) -> Result<(), Failure> {
+fn check_writable(txn: &Txn<'_>, databases: Databases) -> Result<(), Failure> {
     check_unlocked(txn, databases)?;
-    txn.check_unfrozen(&databases.slots())?;
-    txn.flush(databases.iter(), FlushCause::Flush)
+    txn.check_unfrozen(&databases.slots())
+}
+
+fn flush(txn: &mut Txn<'_>, databases: Databases) -> Result<(), Failure> {
+    check_writable(txn, databases)?;
+    txn.flush(databases.iter(), FlushCause::Flush)?;
+    for database in databases.iter() {
+        if txn.count_of(database).uploading == 0 {
+            continue;
+        }
+        // The quotas bound the uploads of one database. Those of many must not make the flush fail, and are left to expire.
+        txn.require_full_budget()?;
+        if !txn.is_half_spent() {
+            abort_uploads(txn, database, None)?;
+        }
+    }
+    Ok(())
+}
+
+/// Discards the upload `only`, or all uploads of `database`, and returns them.
+fn abort_uploads(
+    txn: &mut Txn<'_>,
+    database: u8,
+    only: Option<UploadId>,
+) -> Result<Vec<FoundUpload>, Failure> {
+    let mut uploads = txn.unfinished_uploads(database)?;
+    uploads.retain(|upload| only.is_none_or(|id| id == upload.id));
+    for upload in &uploads {
+        discard_upload(txn, upload.slot, upload.id, &upload.state)?;
+    }
+    Ok(uploads)
+}
+
+fn uploads_reply(txn: &mut Txn<'_>, uploads: Vec<FoundUpload>) -> Result<Reply, Failure> {
+    let describe = |FoundUpload { id, state, .. }| UnfinishedUpload {
+        id: id.to_hex(),
+        bytes: state.bytes(),
+        idle_ms: txn.now().saturating_sub(state.last_write),
+        is_resumable: id.is_resumable(),
+        key: state.name,
+    };
+    let reply = Reply::Uploads(Box::new(GroupUploads {
+        list: UploadList::of(uploads.into_iter().map(describe).collect()),
+        slots: txn.slots().assigned_slots(),
+        departure: txn.migrations().departure(),
+    }));
+    txn.charge_reply(reply.size() as u64)?;
+    Ok(reply)
 }
 
 pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {

@@ -2,10 +2,9 @@
 //!
 //! Each chunk is an ordinary write to a separate row, so large values are replicated, migrated and
 //! verified like small ones. One row per upload tracks its progress, and the last command turns the chunks
-//! into the value of a key.
+//! into the value of a key. [`reclaim::uploads`](crate::kv::txn::reclaim::uploads) deals with those that never get there.
 
 use super::ttl::Ttl;
-use crate::access::Tenant;
 use crate::api::Condition;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
@@ -20,14 +19,12 @@ use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};
 use smallvec::smallvec;
 
-/// An idle upload expires after this many milliseconds of the group clock.
-pub const UPLOAD_TTL_MS: u64 = 60 * 60 * 1000;
-
 /// The number of unfinished uploads that a tenant may have in one group.
 const MAX_UPLOADS: u64 = 4096;
 
 /// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
-/// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`].
+/// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`]. If a node sends the
+/// steps, only a discarded upload can cause either, and the error is [`ErrorCode::Interrupted`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum UploadCommand {
     /// Stores a chunk, and starts the upload if necessary. Replies `OK`.
@@ -150,7 +147,7 @@ fn put_chunk(
     let (slot, existing) = find(txn, key, id)?;
     let mut upload = match existing {
         Some(upload) => upload,
-        None => start(txn, id)?,
+        None => start(txn, id, key)?,
     };
     let row = keys::chunk(slot, upload.number, chunk.number);
     if upload.has(chunk.number) {
@@ -159,34 +156,36 @@ fn put_chunk(
         return if is_same { Ok(()) } else { Err(unexpected_chunk(upload.next)) };
     }
     if chunk.number >= upload.next.saturating_add(MAX_CHUNKS_AHEAD) {
-        return Err(unexpected_chunk(upload.next));
+        return Err(if id.is_resumable() { unexpected_chunk(upload.next) } else { discarded() });
     }
     txn.require_disk_space();
     txn.put_value(&row, &Meta { checksum: chunk.checksum, ..Meta::default() }, value.clone())?;
     txn.counters_mut().unreferenced_bytes += u64::from(chunk.size);
     txn.count_uploaded(slot, chunk.size.into());
-    upload.expires = txn.now().saturating_add(UPLOAD_TTL_MS);
+    upload.last_write = txn.now();
     upload.add(chunk);
     txn.put(&keys::upload(slot, &id.0), &upload.encode()?)
 }
 
-fn start(txn: &mut Txn<'_>, id: UploadId) -> Result<Upload, Failure> {
-    if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > MAX_UPLOADS && id.tenant() != Tenant::STREAMED {
+fn start(txn: &mut Txn<'_>, id: UploadId, key: &Key) -> Result<Upload, Failure> {
+    if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > MAX_UPLOADS && id.is_resumable() {
         let detail =
             format!("this token has {MAX_UPLOADS} unfinished uploads in the group, which is the limit");
-        let hint = "complete or delete some of them; an idle upload expires after an hour";
+        let hint = "complete some of them, or run `catstore uploads --abort all`";
         return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
     }
     txn.counters_mut().unreferenced += 1;
-    Ok(Upload::new(txn.next_version()))
+    Ok(Upload::new(txn.next_version(), key.name()))
 }
 
 fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
     let (slot, upload) = find(txn, &finish.key, finish.upload)?;
-    let upload = upload.ok_or_else(not_found)?;
-    if upload.size != finish.size || upload.has_gaps() {
-        return Err(unexpected_chunk(upload.next));
-    }
+    let upload = match upload {
+        Some(upload) if upload.size == finish.size && !upload.has_gaps() => upload,
+        _ if !finish.upload.is_resumable() => return Err(discarded()),
+        Some(upload) => return Err(unexpected_chunk(upload.next)),
+        None => return Err(not_found().into()),
+    };
     if upload.uneven || finish.checksum.is_some_and(|checksum| checksum != upload.checksum) {
         discard_upload(txn, slot, finish.upload, &upload)?;
         let detail = "the uploaded chunks do not match the value's size or checksum";
@@ -218,7 +217,16 @@ fn finish(txn: &mut Txn<'_>, finish: &FinishUpload) -> Result<Reply, Failure> {
 fn not_found() -> Error {
     Error::new(ErrorCode::NotFound, "the upload does not exist")
         .outcome(ErrorOutcome::NothingWritten)
-        .hint("an idle upload expires after an hour; start again with part 0")
+        .hint("it may have been flushed, aborted or idle for too long; start again with part 0")
+}
+
+fn discarded() -> Failure {
+    let detail =
+        "the upload was flushed or aborted, or sent no further MiB for 5 s while its database was full";
+    Error::new(ErrorCode::Interrupted, detail)
+        .outcome(ErrorOutcome::NothingWritten)
+        .hint("send the value again")
+        .into()
 }
 
 fn unexpected_chunk(next: u32) -> Failure {

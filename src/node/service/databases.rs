@@ -82,6 +82,7 @@ fn set_size(database: &mut DatabaseStatus, counts: &DatabaseCounts) {
     let count = counts.get(database.number);
     database.keys = Some(count.keys.unsigned_abs());
     database.bytes = Some(count.bytes.unsigned_abs());
+    database.upload_bytes = count.uploading.unsigned_abs();
 }
 
 pub(super) fn list_of_master(node: &Node) -> Result<Vec<DatabaseStatus>> {

@@ -242,8 +242,8 @@ impl Router {
         }
     }
 
-    /// Sends the read `command` to the owners of `slots` and folds the replies with `add`, until they cover `scope`.
-    /// Also returns the maximum lag among the replies.
+    /// Sends `command`, which must be safe to repeat, to the owners of `slots`, and folds the replies with `add`, until they
+    /// cover `scope`. Also returns the maximum lag among the replies.
     async fn ask_owners<T: Default>(
         &self,
         caller: &Caller,

@@ -3,6 +3,9 @@
 //! The node that receives a large value splits it into chunks and writes a few at a time. Each chunk is an ordinary
 //! write, so it follows leader changes and migrations, and a final command assembles the chunks into the value. An
 //! upload needs a few MiB of memory, and the body is read no faster than it is stored.
+//!
+//! Nobody can resume such an upload, so its chunks must go when the request ends in any other way. That includes a reset
+//! connection, after which the request's future is dropped without running again. A task of its own therefore does that.
 
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
@@ -14,13 +17,15 @@ use crate::kv::{
     check_value_size,
 };
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
-use crate::router::{Options, Router};
+use crate::router::{DEFAULT_TIMEOUT, Options, Router};
 use crate::store::record::CHUNK_SIZE;
 use crate::system::random_u64;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// Maximum number of in-flight chunks per value. The leader accepts twice as many out of order.
 const CHUNKS_IN_FLIGHT: usize = 8;
@@ -106,7 +111,7 @@ impl Router {
     ///
     /// Returns any error from `body`, [`Router::execute`] or [`Router::upload_step`].
     pub async fn upload(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         put: Put,
         length: Option<u64>,
@@ -153,15 +158,67 @@ impl Router {
     }
 
     async fn upload_chunks<S: Stream<Item = Result<Bytes>>>(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         put: Put,
         first: (Vec<u8>, Reservation),
         reader: ChunkReader<'_, S>,
         options: Options,
     ) -> Result<(Reply, u64)> {
-        let Put { key, content_type, ttl_ms, condition, id } = put;
-        let upload = UploadId::new(Tenant::STREAMED, &key, &format!("{:016x}", random_u64()?));
+        let upload = UploadId::new(Tenant::STREAMED, &put.key, &format!("{:016x}", random_u64()?));
+        let abort = UploadCommand::Abort { key: put.key.clone(), upload };
+        let (consumed, end_of_request) = oneshot::channel();
+        tokio::task::spawn_local(Arc::clone(self).discard_unless(
+            end_of_request,
+            caller.clone(),
+            abort.clone(),
+        ));
+
+        // A repeated request gets the reply of the first, and leaves its own chunks unused.
+        let may_be_repeated = put.id.is_some();
+        let result = self.store_chunks(caller, put, upload, first, reader, options).await;
+        match &result {
+            Ok(_) if may_be_repeated => {}
+            Ok(_) => drop(consumed.send(())),
+            // The client must not wait for a second timeout.
+            Err(error) if error.code().is_unavailable() || error.code() == ErrorCode::UnknownOutcome => {}
+            // The client may retry at once, and need the room.
+            Err(_) => self.discard(caller, abort).await,
+        }
+        result
+    }
+
+    /// Sends `abort` if the sender of `consumed` is dropped without having sent anything.
+    async fn discard_unless(
+        self: Arc<Self>,
+        consumed: oneshot::Receiver<()>,
+        caller: Caller,
+        abort: UploadCommand,
+    ) {
+        if consumed.await.is_ok() {
+            return;
+        }
+        self.discard(&caller, abort.clone()).await;
+        // A chunk that was still on its way has started the upload again.
+        tokio::time::sleep(DEFAULT_TIMEOUT).await;
+        self.discard(&caller, abort).await;
+    }
+
+    async fn discard(&self, caller: &Caller, abort: UploadCommand) {
+        if let Err(error) = self.upload_step(caller, abort, Options::new(DEFAULT_TIMEOUT)).await {
+            log::debug!("no upload was discarded: {error}");
+        }
+    }
+
+    async fn store_chunks<S: Stream<Item = Result<Bytes>>>(
+        &self,
+        caller: &Caller,
+        Put { key, content_type, ttl_ms, condition, id }: Put,
+        upload: UploadId,
+        first: (Vec<u8>, Reservation),
+        reader: ChunkReader<'_, S>,
+        options: Options,
+    ) -> Result<(Reply, u64)> {
         let length = reader.length;
 
         // Write the chunks as they arrive, several at a time. Each holds its memory until it is written.
@@ -182,35 +239,14 @@ impl Router {
                 self.write_chunk(caller, command, options).await
             })
         });
-        if let Err(error) = writes.try_buffered(CHUNKS_IN_FLIGHT).try_collect::<()>().await {
-            // The client must not wait for a second timeout.
-            if !error.code().is_unavailable() {
-                self.discard_upload(caller, key, upload, options).await;
-            }
-            return Err(error);
-        }
+        writes.try_buffered(CHUNKS_IN_FLIGHT).try_collect::<()>().await?;
 
         // One last transaction checks the condition and makes the value visible.
         let checksum = Some(checksum.finalize());
         let ttl = Ttl::from_millis(ttl_ms);
-        let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
-        let result = self
-            .execute(caller, Transaction::single(UploadCommand::Finish(finish)).with_id(id), options)
-            .await;
-        // Keep the upload after any other error: either the value may still be committed, or the group is
-        // unavailable and could not discard it anyway.
-        if result.as_ref().is_err_and(|error| {
-            matches!(
-                error.code(),
-                ErrorCode::ValueTooLarge
-                    | ErrorCode::Conflict
-                    | ErrorCode::Overloaded
-                    | ErrorCode::DatabaseFull
-            )
-        }) {
-            self.discard_upload(caller, key, upload, options).await;
-        }
-        Ok((result?.into_reply(), size))
+        let finish = FinishUpload { key, upload, size, checksum, content_type, ttl, condition };
+        let transaction = Transaction::single(UploadCommand::Finish(finish)).with_id(id);
+        Ok((self.execute(caller, transaction, options).await?.into_reply(), size))
     }
 
     /// Writes one chunk. Retries while the group is overloaded, because the client cannot send a single chunk
@@ -232,12 +268,6 @@ impl Router {
                 }
                 result => return result.map(drop),
             }
-        }
-    }
-
-    async fn discard_upload(&self, caller: &Caller, key: Key, upload: UploadId, options: Options) {
-        if let Err(error) = self.upload_step(caller, UploadCommand::Abort { key, upload }, options).await {
-            log::debug!("cannot remove a failed upload, leaving it to expire: {error}");
         }
     }
 }

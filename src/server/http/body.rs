@@ -7,9 +7,11 @@ use super::call::{Call, content_length};
 use super::params::bad_request;
 use crate::clock::{self, Instant};
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::STREAMED_TTL_MS;
 use crate::limits::{Reservation, pools};
 use crate::node::Node;
 use crate::server::socket::ReadAhead;
+use crate::store::record::CHUNK_SIZE;
 use actix_web::dev::Payload;
 use actix_web::error::PayloadError;
 use bytes::Bytes;
@@ -24,6 +26,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this time, a body must have averaged at least [`MIN_BYTES_PER_SECOND`].
 const RATE_GRACE: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 4096;
+const _: () = assert!(CHUNK_SIZE as u64 / MIN_BYTES_PER_SECOND * 1000 < STREAMED_TTL_MS);
 /// How long to wait for a body during shutdown. This is enough for data that is already in transit.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(400);
 

@@ -123,9 +123,12 @@ fn to_json(reply: Reply, room: &mut usize) -> Value {
             Value::Array(elements) => elements.into_iter().chain([truncated()]).collect(),
             _ => truncated(),
         },
-        Reply::Page(_) | Reply::Counts(_) | Reply::Migration(_) | Reply::Head(_) | Reply::Usage(_) => {
-            Value::Null
-        }
+        Reply::Page(_)
+        | Reply::Counts(_)
+        | Reply::Migration(_)
+        | Reply::Head(_)
+        | Reply::Usage(_)
+        | Reply::Uploads(_) => Value::Null,
     }
 }
 

@@ -18,6 +18,8 @@ pub enum Operation {
     FinishUpload,
     List,
     Usage,
+    ListUploads,
+    AbortUploads,
     DeletePrefix,
     Watch,
     Batch,
@@ -190,6 +192,16 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Add up keys and bytes by prefix, and find the largest keys, one range at a time",
         &[200],
         (Empty, Json("UsagePage")),
+    ),
+    on("GET", "/uploads", &["db"], Read, "report", Op::ListUploads).doc(
+        "List the unfinished uploads of a database",
+        &[200],
+        (Empty, Json("UploadList")),
+    ),
+    on("DELETE", "/uploads/{id}", &["db"], Write, "delete", Op::AbortUploads).doc(
+        "Abort an unfinished upload, or all of a database",
+        &[200, 404],
+        (Empty, Json("UploadList")),
     ),
     on("GET", "/watch", &["db", "prefix", "key", "since", "initial", "values"], Read, "watch", Op::Watch)
         .doc(

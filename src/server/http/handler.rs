@@ -270,6 +270,8 @@ impl Handler {
             },
             Operation::List => Box::pin(values::list(call)).await,
             Operation::Usage => Box::pin(usage::execute(call)).await,
+            Operation::ListUploads => Box::pin(usage::list_uploads(call)).await,
+            Operation::AbortUploads => Box::pin(usage::abort_uploads(call)).await,
             Operation::DeletePrefix => Box::pin(delete_prefix::execute(call)).await,
             Operation::Watch => Box::pin(watch::execute(call)).await,
             Operation::Batch => Box::pin(batch::execute(call)).await,

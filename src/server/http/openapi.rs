@@ -37,7 +37,7 @@ fn operation(endpoint: &Endpoint, method: &str) -> Value {
     let in_path = endpoint.template.split(['{', '}']).skip(1).step_by(2);
     let headers: &[&str] = match endpoint.operation {
         Operation::Watch => &["Last-Event-ID"],
-        Operation::DeletePrefix | Operation::Command => &[],
+        Operation::DeletePrefix | Operation::AbortUploads | Operation::Command => &[],
         _ => match (endpoint.access, endpoint.template.contains("{key}")) {
             (Access::Read, true) => &["If-Match", "If-None-Match", "Range"],
             (Access::Write, true) => &["If-Match", "If-None-Match", "Catstore-Request-Id"],

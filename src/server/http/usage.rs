@@ -1,16 +1,16 @@
-//! `GET /usage`: keys and bytes by prefix.
+//! What takes the space of a database: `/usage` has keys and bytes by prefix, and `/uploads` the unfinished uploads.
 
 use super::call::Call;
 use super::params::bad_request;
 use super::respond;
 use super::values::page_limit;
-use crate::api::{JsonBytes, KeyType, Usage, UsageEntry, UsagePage};
-use crate::error::Result;
-use crate::kv::{MAX_KEY_LEN, UsageQuery};
+use crate::api::{JsonBytes, KeyType, UnfinishedUpload, UploadList, Usage, UsageEntry, UsagePage};
+use crate::error::{Error, ErrorCode, Result};
+use crate::kv::{MAX_KEY_LEN, UploadId, UsageQuery};
 use crate::limits::blocking;
 use actix_web::HttpResponse;
 
-/// Handles the request.
+/// `GET /usage`
 pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let parse_type = |name: String| {
         KeyType::from_name(&name)
@@ -33,6 +33,40 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
         Ok(serde_json::to_vec(&UsagePage { usage, after: after.map(JsonBytes) }).unwrap_or_default())
     };
     blocking(serialize).await.map(respond::json_bytes)
+}
+
+/// `GET /uploads`
+pub async fn list_uploads(call: Call<'_>) -> Result<HttpResponse> {
+    let list = call.node.router.list_uploads(call.caller, call.database.0, call.options()?).await?;
+    Ok(uploads_response(list))
+}
+
+/// `DELETE /uploads/ID`, and `DELETE /uploads/all`.
+pub async fn abort_uploads(call: Call<'_>) -> Result<HttpResponse> {
+    let not_found = || {
+        Error::new(ErrorCode::NotFound, "the database has no unfinished upload with this ID")
+            .hint("`catstore uploads` and GET /uploads list them")
+    };
+    let only = match call.rest {
+        "all" => None,
+        id => Some(UploadId::from_hex(id).ok_or_else(not_found)?),
+    };
+    let aborted = call.node.router.abort_uploads(call.caller, call.database.0, only, call.options()?).await?;
+    if only.is_some() && aborted.count == 0 {
+        return Err(not_found());
+    }
+    Ok(uploads_response(aborted))
+}
+
+fn uploads_response(UploadList { count, bytes, largest }: UploadList<Vec<u8>>) -> HttpResponse {
+    let convert = |UnfinishedUpload { id, key, bytes, idle_ms, is_resumable }| UnfinishedUpload {
+        id,
+        key: JsonBytes(key),
+        bytes,
+        idle_ms,
+        is_resumable,
+    };
+    respond::json(&UploadList { count, bytes, largest: largest.into_iter().map(convert).collect() }, false)
 }
 
 /// Removes a parameter that must not be longer than a key.

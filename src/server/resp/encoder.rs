@@ -121,7 +121,12 @@ impl Encoder {
                 self.open(out, b'*', 1, nested.len(), nested.collect());
             }
             Reply::Streamed(streamed) => return Some(Step::Streamed(streamed)),
-            Reply::Page(_) | Reply::Counts(_) | Reply::Migration(_) | Reply::Head(_) | Reply::Usage(_) => {
+            Reply::Page(_)
+            | Reply::Counts(_)
+            | Reply::Migration(_)
+            | Reply::Head(_)
+            | Reply::Usage(_)
+            | Reply::Uploads(_) => {
                 write_line(out, b'-', "ERR the reply has no representation in this protocol");
             }
         }

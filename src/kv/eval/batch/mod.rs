@@ -169,7 +169,7 @@ impl<'a> Batch<'a> {
             || changes.control.is_some();
         if !has_effects || !matches!(result, Ok(_) | Err(Failure::AbortAfterCleanup(_))) {
             self.overlay.abort();
-            // A write that has hit a limit is repeated if expired keys have made room for it.
+            // A write that has hit a limit is repeated if expired keys or idle uploads have made room for it.
             if !self.shortages.is_empty() && self.make_room() {
                 return Err(Failure::Throttled);
             }

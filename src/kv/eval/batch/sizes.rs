@@ -11,6 +11,7 @@ use crate::kv::eval::execute;
 use crate::kv::eval::request::{Atomicity, Transaction};
 use crate::kv::migration;
 use crate::kv::model::{Failure, entry, is_staging_key};
+use crate::kv::txn::reclaim::uploads::IDLE_WHEN_FULL_MS;
 use crate::kv::txn::{Budget, Environment, Shortage, Txn};
 use crate::kv::types::command::Command;
 use std::cmp::Reverse;
@@ -50,7 +51,9 @@ impl Batch<'_> {
                 }
                 Shortage::Garbage(database) => self.hints.request_cleanup(database),
                 Shortage::Full { database, missing_bytes } => {
-                    may_fit = self.expire_for(database, missing_bytes);
+                    may_fit = self.expire_for(database, missing_bytes)
+                        || self.take_step(|txn| txn.discard_idle_uploads(database, IDLE_WHEN_FULL_MS))
+                            == Some(true);
                     if !may_fit {
                         let Environment { applied, now, wall_offset, .. } = self.environment;
                         applied

@@ -10,7 +10,6 @@ use super::garbage::{Dropped, Garbage, ROWS_PER_LOOKUP};
 use crate::kv::model::entry::FlushCause;
 use crate::kv::model::{Failure, MAX_CLOCK_STEP_MS, first_slot};
 use crate::kv::txn::clients::sessions;
-use crate::kv::txn::strings::chunks::{Upload, UploadId, discard_upload};
 use crate::kv::txn::{ExpiryCursors, Published, Txn};
 use crate::store::keys::{self, RowRange};
 
@@ -83,9 +82,8 @@ pub fn clean_database(txn: &mut Txn<'_>, database: u8) -> Result<bool, Failure> 
     if txn.environment.expiry_cursors.is_due(database, txn.now()) {
         has_more |= txn.expire_keys(database, &mut { txn.config().step_rows }, txn.environment.turn_us)?;
     }
-    if txn.count_of(database).uploading > 0 {
-        expire_uploads(txn, database)?;
-    }
+    let max_idle_ms = if txn.control().policy(database).dropping { 0 } else { u64::MAX };
+    txn.discard_idle_uploads(database, max_idle_ms)?;
     if txn.count_of(database).garbage > 0 {
         has_more |= collect_garbage(txn, database)?;
     }
@@ -93,7 +91,7 @@ pub fn clean_database(txn: &mut Txn<'_>, database: u8) -> Result<bool, Failure> 
 }
 
 /// Returns the next rows of `database` in `range`. Successive calls cycle through all of them.
-fn next_rows(txn: &mut Txn<'_>, range: RowRange, database: u8) -> Result<Vec<Vec<u8>>, Failure> {
+pub(super) fn next_rows(txn: &mut Txn<'_>, range: RowRange, database: u8) -> Result<Vec<Vec<u8>>, Failure> {
     let cursor_row = keys::cleanup_cursor(range, database);
     let limit = txn.config().step_rows;
     let cursor = txn.get(&cursor_row)?;
@@ -107,18 +105,6 @@ fn next_rows(txn: &mut Txn<'_>, range: RowRange, database: u8) -> Result<Vec<Vec
         txn.delete_row(&cursor_row)?;
     }
     Ok(rows)
-}
-
-fn expire_uploads(txn: &mut Txn<'_>, database: u8) -> Result<(), Failure> {
-    for row in next_rows(txn, keys::UPLOADS, database)? {
-        let Some((slot, id)) = keys::decode_slot(&row).zip(keys::upload_name(&row)) else { continue };
-        let Some(state) = txn.get(&row)?.map(|row| Upload::decode(&row)).transpose()? else { continue };
-        let is_due = state.expires <= txn.now() || txn.control().policy(database).dropping;
-        if txn.serves(slot) && is_due {
-            discard_upload(txn, slot, UploadId(*id), &state)?;
-        }
-    }
-    Ok(())
 }
 
 /// Deletes a bounded number of unreferenced rows. Returns whether it stopped at the limit.

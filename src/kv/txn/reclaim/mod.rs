@@ -6,3 +6,4 @@ pub mod expiry;
 mod flush;
 pub mod garbage;
 mod recent_reads;
+pub mod uploads;

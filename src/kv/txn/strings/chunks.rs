@@ -22,6 +22,8 @@ use std::sync::{Arc, Weak};
 
 /// The maximum distance by which a chunk may be ahead of the first missing chunk of its upload.
 pub const MAX_CHUNKS_AHEAD: u32 = 16;
+/// The row of an upload is rewritten for each chunk, and counts toward no limit, so it holds only this much of the key.
+pub const MAX_LISTED_NAME_LEN: usize = 256;
 
 /// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. This is a blocking call.
 ///
@@ -107,8 +109,10 @@ impl ChunkPins {
 pub struct Upload {
     /// The number under which its chunks are stored.
     pub number: u64,
-    /// The time on the group clock at which the upload is discarded.
-    pub expires: u64,
+    /// The first [`MAX_LISTED_NAME_LEN`] bytes of the key's name, for listings.
+    pub name: Vec<u8>,
+    /// The time on the group clock at which the last chunk was stored.
+    pub last_write: u64,
     /// The first missing chunk.
     pub next: u32,
     /// The total size and CRC-32 of the chunks before `next`.
@@ -130,8 +134,10 @@ pub struct ReceivedChunk {
 }
 
 impl Upload {
-    pub fn new(number: u64) -> Upload {
-        Upload { number, ..Upload::default() }
+    /// Creates an empty upload for the key `name`.
+    pub fn new(number: u64, name: &[u8]) -> Upload {
+        let name = name[..name.len().min(MAX_LISTED_NAME_LEN)].to_vec();
+        Upload { number, name, ..Upload::default() }
     }
 
     pub fn decode(row: &[u8]) -> Result<Upload> {
@@ -195,6 +201,20 @@ impl UploadId {
     pub fn tenant(self) -> Tenant {
         Tenant((u128::from_be_bytes(self.0) >> 64) as u64)
     }
+
+    /// Returns whether a client has named the upload. The others end with their request.
+    pub fn is_resumable(self) -> bool {
+        self.tenant() != Tenant::STREAMED
+    }
+
+    /// Returns the ID as 32 hexadecimal digits.
+    pub fn to_hex(self) -> String {
+        format!("{:032x}", u128::from_be_bytes(self.0))
+    }
+
+    pub fn from_hex(text: &str) -> Option<UploadId> {
+        u128::from_str_radix(text, 16).ok().map(|number| UploadId(number.to_be_bytes()))
+    }
 }
 
 /// Removes an upload and schedules its chunks for background deletion.
@@ -225,7 +245,7 @@ mod tests {
     #[test]
     fn chunks_may_arrive_out_of_order() {
         let value: Vec<u8> = (0..95).collect();
-        let mut upload = Upload::new(7);
+        let mut upload = Upload::new(7, b"key");
         for (number, next) in
             [(1, 0), (3, 0), (0, 2), (2, 4), (5, 4), (4, 6), (9, 6), (8, 6), (7, 6), (6, 10)]
         {

@@ -26,7 +26,7 @@ use crate::access::Caller;
 use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
 use crate::clock::wall_clock_ms;
-use crate::error::Result;
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::types::args::{SYNTAX, excerpt, wrong_arity};
 use crate::kv::{
     Command, CommandError, CommandErrorKind, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl,
@@ -814,16 +814,30 @@ impl Client {
         let put =
             Put { key: set.key, content_type: String::new(), ttl_ms, condition: set.condition, id: None };
         let length = set.value.len() as u64;
-        let body = futures_util::stream::iter([Ok(set.value.0)]);
         let router = &self.session.node.router;
-        let uploaded =
-            router.upload(self.session.caller()?, put, Some(length), body, self.session.options()).await;
-        let (reply, _) = uploaded.map_err(|error| from_error(&error))?;
+        let options = self.session.options();
+
+        // A flush discards the chunks so far. In Redis, the `SET` would follow that flush.
+        const MAX_RETRY_TIME: Duration = Duration::from_secs(60);
+        let began = Instant::now();
+        let reply = loop {
+            let body = futures_util::stream::iter([Ok(set.value.0.clone())]);
+            match router.upload(self.session.caller()?, put.clone(), Some(length), body, options).await {
+                Ok((reply, _)) => break reply,
+                Err(error) if is_discarded(&error) && began.elapsed() < MAX_RETRY_TIME => {}
+                Err(error) => return Err(from_error(&error)),
+            }
+        };
         Ok(match command {
             Command::String(StringCommand::Set(_)) => reply,
             _ => Reply::from_bool(matches!(reply, Reply::Stored { .. })),
         })
     }
+}
+
+/// Returns whether an upload has failed because its chunks were discarded, and not because its group is unavailable.
+fn is_discarded(error: &Error) -> bool {
+    error.code() == ErrorCode::Interrupted && error.stated_outcome() == Some(ErrorOutcome::NothingWritten)
 }
 
 /// Returns `command` as a `SET` if it stores a single multi-chunk value and can be executed as an upload.
