@@ -135,7 +135,7 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
             None => {}
         }
         system::retry_pending_spawns();
-        node.failed_logins.tick();
+        node.refusals.tick();
         observer.poll(node);
         if let Some(worker) =
             node.as_worker().filter(|worker| worker.assignment().is_some() && Instant::now() >= next_contact)

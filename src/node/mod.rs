@@ -49,9 +49,9 @@ pub use copies::CopyCounter;
 pub use lifecycle::{Listener, run, wait_until};
 pub use login::Login;
 pub use master::recovery::recover_topology;
-pub use monitoring::failed_logins::FailedLogins;
 pub use monitoring::metrics;
 pub use monitoring::metrics::Metrics;
+pub use monitoring::refusals::RefusalLog;
 pub use monitoring::reports::TokenUses;
 pub use peers::endpoints::{AdminRequest, AdminResponse, DatabaseRequest, DirectoryInfo, ReportKind};
 pub use service::FIRST_TOKEN_NAME;
@@ -89,8 +89,8 @@ pub struct Node {
     /// Request and connection counters.
     pub metrics: Metrics,
     pub activity: Activity,
-    /// The rate-limited log of failed logins.
-    pub failed_logins: FailedLogins,
+    /// The rate-limited log of failed logins and refused requests.
+    pub refusals: RefusalLog,
     /// See [`NodeOptions::host_names`].
     pub host_names: Vec<String>,
     /// When the process started.
@@ -143,7 +143,7 @@ impl Node {
             push,
             metrics: Metrics::default(),
             activity: Activity::default(),
-            failed_logins: FailedLogins::default(),
+            refusals: RefusalLog::default(),
             host_names: options.host_names(),
             started_at: Instant::now(),
             shared,

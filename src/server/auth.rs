@@ -11,6 +11,8 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use std::borrow::Cow;
 use std::fmt::Display;
 
+const BEARER: &[u8] = b"Bearer ";
+
 /// Authenticates `connection` with `token`, and logs a failed login for `protocol` if the token is invalid. Does
 /// not acquire a connection permit.
 ///
@@ -24,7 +26,7 @@ pub fn login(
     token: &[u8],
 ) -> Result<Caller> {
     let Some((caller, login)) = node.log_in(token)? else {
-        node.failed_logins.record(protocol, Some(connection.address));
+        node.refusals.record_failed_login(protocol, Some(connection.address));
         return Err(Error::new(ErrorCode::Unauthorized, "the token is not valid for this cluster")
             .hint("use a token from the node's token file, or from `catstore database token`"));
     };
@@ -49,6 +51,13 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
             Ok(Caller::admin())
         }
     }
+}
+
+/// Returns whether `authorization`, which [`login_http`] has accepted, is a `Bearer` token that the node has really checked.
+/// A node without a token file accepts any other text too.
+pub fn is_valid_bearer(node: &Node, caller: &Caller, authorization: Option<&[u8]>) -> bool {
+    let is_checked = node.options().tokens.is_some() || caller.own_database().is_some();
+    is_checked && authorization.is_some_and(|header| credentials(header, BEARER).is_some())
 }
 
 fn missing_token(detail: &str) -> Error {
@@ -91,15 +100,17 @@ pub async fn with_restore_point(node: &Node, caller: &Caller, database: Option<u
 
 /// Extracts a bearer token, or the password of the Basic scheme that browsers use.
 fn token_of(authorization: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let credentials = |scheme: &[u8]| {
-        let (given, credentials) = authorization.split_at_checked(scheme.len())?;
-        given.eq_ignore_ascii_case(scheme).then(|| credentials.trim_ascii())
-    };
-    if let Some(token) = credentials(b"Bearer ") {
+    if let Some(token) = credentials(authorization, BEARER) {
         return Some(token.into());
     }
-    let pair = BASE64.decode(credentials(b"Basic ")?).ok()?;
+    let pair = BASE64.decode(credentials(authorization, b"Basic ")?).ok()?;
     pair.splitn(2, |byte| *byte == b':').nth(1).map(|password| password.to_vec().into())
+}
+
+/// Returns what follows `scheme` in an `Authorization` header.
+fn credentials<'a>(authorization: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
+    let (given, credentials) = authorization.split_at_checked(scheme.len())?;
+    given.eq_ignore_ascii_case(scheme).then(|| credentials.trim_ascii())
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! What a node says about itself and its cluster.
 
-pub(super) mod failed_logins;
 pub(super) mod health;
 pub mod metrics;
+pub(super) mod refusals;
 pub(super) mod reports;

@@ -83,7 +83,9 @@ impl Node {
             Err(error) => Err(error),
         };
         match served {
-            Err(error) if error.code() == ErrorCode::Unauthorized => self.failed_logins.record("RPC", remote),
+            Err(error) if error.code() == ErrorCode::Unauthorized => {
+                self.refusals.record_failed_login("RPC", remote)
+            }
             Err(error) => log::debug!("closed a peer connection: {error}"),
             Ok(()) => {}
         }

@@ -511,6 +511,12 @@ impl Endpoint {
         matches!(self.operation, Op::Live | Op::Ready)
     }
 
+    /// Returns `true` if the endpoint returns the value of one key. With a `Bearer` token, any browser may ask for that, so
+    /// that a site can show stored pictures through a proxy.
+    pub fn reads_one_value(&self) -> bool {
+        matches!(self.operation, Op::Get | Op::ShorthandGet)
+    }
+
     /// Returns `true` if the endpoint is part of the stable API.
     pub fn is_documented(&self) -> bool {
         !self.summary.is_empty()

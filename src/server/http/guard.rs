@@ -6,6 +6,10 @@
 //! `Referer` can be suppressed. A browser must therefore prove that a request comes from this node's own page.
 //! Reads are checked too, because a page can tell a 200 from a 404 by how a frame or a window reacts to it.
 //! Checking `Host` defeats DNS rebinding, which would otherwise let a page on another site pass as same-origin.
+//!
+//! A browser never attaches a `Bearer` token by itself, so a valid one lifts two checks; see [`is_from_program`] and
+//! [`Endpoint::reads_one_value`](super::endpoint::Endpoint::reads_one_value). It cannot lift the others, because a proxy may add
+//! the token to every request. `Host` is then all that keeps a rebound page from `GET /clear/0`.
 
 use super::error;
 use crate::error::{Error, ErrorCode, Result};
@@ -69,7 +73,9 @@ impl Guard {
         let shown: String = host.chars().take(100).collect();
         let hint = match host_of(host).parse::<IpAddr>() {
             Ok(_) => "connect to localhost, or to the address that the node prints at startup",
-            Err(_) => "to allow it, start the node with --allow-host NAME",
+            Err(_) => {
+                "to allow it, start the node with --allow-host NAME, or send Authorization: Bearer TOKEN from a program"
+            }
         };
         Err(forbidden(&format!("`{}` is not an allowed host name for this node", shown.escape_debug()))
             .hint(hint))
@@ -108,6 +114,12 @@ impl Guard {
         name.eq_ignore_ascii_case("localhost")
             || self.names.iter().chain(self.advertised.get()).any(|own| own.eq_ignore_ascii_case(name))
     }
+}
+
+/// Returns whether no page can have sent this request, under any host name. A browser adds `Origin` to every request with
+/// these methods.
+pub fn is_from_program(method: &Method, headers: &HeaderMap) -> bool {
+    matches!(*method, Method::PUT | Method::POST | Method::DELETE) && !headers.contains_key(ORIGIN)
 }
 
 /// Rejects a browser request that cannot be shown to be same-origin, because another site may have triggered it.
@@ -161,10 +173,14 @@ pub fn refuse_read(headers: &HeaderMap) -> HttpResponse {
             .insert_header((CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"))
             .body(CONFIRMATION_PAGE);
     }
-    error::respond(
-        &forbidden("browsers may read keys only from the node's own web page").hint(
-            "use the web page at /, curl or the catstore CLI; programs must not send a browser's headers",
-        ),
+    error::respond(&foreign_read())
+}
+
+/// Returns the error for a read for which [`may_be_foreign_read`] holds.
+pub fn foreign_read() -> Error {
+    forbidden("browsers may read keys only from the node's own web page").hint(
+        "use the web page at /, curl or the catstore CLI; a proxy must pass Host unchanged for that page, or add \
+         Authorization: Bearer TOKEN to serve single values",
     )
 }
 

@@ -3,7 +3,7 @@
 use super::call::{Call, content_length, header};
 use super::console::{self, CommandRunner};
 use super::endpoint::{self, Access, Endpoint, Operation};
-use super::guard::{Guard, check_browser, may_be_foreign_read, refuse_read};
+use super::guard::{Guard, check_browser, foreign_read, is_from_program, may_be_foreign_read, refuse_read};
 use super::observed::{Observed, cause_of};
 use super::{
     admin, batch, databases, delete_prefix, error, openapi, respond, shorthand, usage, values, watch,
@@ -61,6 +61,8 @@ struct Authorized<'a> {
     /// The raw path after the endpoint's prefix.
     rest: &'a str,
     caller: Caller,
+    /// Whether it reads one value with a valid `Bearer` token.
+    is_embeddable: bool,
 }
 
 /// Makes the state of a new connection available to its requests.
@@ -102,6 +104,7 @@ impl Handler {
         let mut cost = Cost::default();
         let mut elapsed = Duration::ZERO;
         let database = Cell::new(0);
+        let mut is_embeddable = false;
         let (endpoint, mut response) = match self.authorize(&request, connection) {
             Ok(authorized) => {
                 let result = metered(
@@ -109,7 +112,8 @@ impl Handler {
                     pin!(self.dispatch(&request, payload, connection, &authorized, &database)),
                 )
                 .await;
-                let Authorized { endpoint, caller, rest } = authorized;
+                is_embeddable = authorized.is_embeddable;
+                let Authorized { endpoint, caller, rest, .. } = authorized;
                 let (response, error) = match result {
                     Ok(response) => (response, None),
                     Err(error) => (error::respond(&error), Some(error)),
@@ -138,7 +142,7 @@ impl Handler {
         };
 
         // Add the common headers. The epoch tells a client whether its routes are out of date.
-        respond::add_security_headers(&mut response, endpoint.is_cacheable());
+        respond::add_security_headers(&mut response, endpoint.is_cacheable(), is_embeddable);
         let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
         if is_authenticated
             && request.headers().contains_key(CLUSTER)
@@ -180,7 +184,7 @@ impl Handler {
         let headers = request.headers();
         if let Some(endpoint) = endpoint::find_public(method.as_str(), uri.path()) {
             // Public endpoints do not use the caller.
-            return Ok(Authorized { endpoint, rest: "", caller: Caller::admin() });
+            return Ok(Authorized { endpoint, rest: "", caller: Caller::admin(), is_embeddable: false });
         }
 
         // Identify the caller. Monitoring must work even when no client permit is left.
@@ -208,12 +212,31 @@ impl Handler {
         }
 
         // Refuse what a page of another site could have made a browser send.
+        let has_bearer = auth::is_valid_bearer(&self.node, &caller, header(request, AUTHORIZATION));
+        if let Err(error) = self.check_origin(request, endpoint, has_bearer, &mut caller) {
+            self.node.refusals.record_suspect_request(connection.address, &error);
+            return Err(error);
+        }
+        Ok(Authorized { endpoint, rest, caller, is_embeddable: has_bearer && endpoint.reads_one_value() })
+    }
+
+    /// Applies the checks of [`Guard`] to a request that has a valid `Bearer` token or not. May lower the role of `caller`.
+    fn check_origin(
+        &self,
+        request: &HttpRequest,
+        endpoint: &Endpoint,
+        has_bearer: bool,
+        caller: &mut Caller,
+    ) -> Result<()> {
+        let method = request.method();
+        let headers = request.headers();
         let host = host(request);
         // Admin endpoints that only read still expose data and have side effects, such as pinning a snapshot.
         let is_admin = endpoint.role == Role::Admin;
         if endpoint.modifies() {
-            self.guard.check_site(headers, host)?;
-        } else if endpoint.access == Access::Read || is_admin {
+            let accepts_any_host = has_bearer && is_from_program(method, headers);
+            self.guard.check_site(headers, if accepts_any_host { None } else { host })?;
+        } else if (endpoint.access == Access::Read || is_admin) && !has_bearer {
             self.guard.check_reader(host)?;
         }
         if endpoint.modifies() || is_admin {
@@ -225,7 +248,7 @@ impl Handler {
                 checked => checked?,
             }
         }
-        Ok(Authorized { endpoint, rest, caller })
+        Ok(())
     }
 
     fn check_cluster(&self, expected: &HeaderValue) -> Result<()> {
@@ -248,10 +271,14 @@ impl Handler {
         request: &HttpRequest,
         payload: Payload,
         connection: &OpenConnection,
-        Authorized { endpoint, rest, caller }: &Authorized<'_>,
+        Authorized { endpoint, rest, caller, is_embeddable }: &Authorized<'_>,
         counted_database: &Cell<u8>,
     ) -> Result<HttpResponse> {
-        if endpoint.access == Access::Read && may_be_foreign_read(request.headers(), host(request)) {
+        if endpoint.access == Access::Read
+            && !is_embeddable
+            && may_be_foreign_read(request.headers(), host(request))
+        {
+            self.node.refusals.record_suspect_request(connection.address, &foreign_read());
             return Ok(refuse_read(request.headers()));
         }
         let mut query = endpoint.query(request.uri().query())?;

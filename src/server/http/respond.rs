@@ -38,12 +38,13 @@ const SIZE: HeaderName = HeaderName::from_static("catstore-size");
 const SLICE_BYTES: usize = 32 << 10;
 
 /// Adds the headers that every response carries. They prevent a browser from treating a stored value as a
-/// same-origin page.
-pub fn add_security_headers(response: &mut HttpResponse, cacheable: bool) {
+/// same-origin page. If the response `is_embeddable`, the other host names of the same site may show it.
+pub fn add_security_headers(response: &mut HttpResponse, cacheable: bool, is_embeddable: bool) {
     let headers = response.headers_mut();
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     // Otherwise another site could embed a value as a script or an image, using the browser's cached credentials.
-    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
+    let policy = if is_embeddable { "same-site" } else { "same-origin" };
+    headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, HeaderValue::from_static(policy));
     // The node's web page sets its own policy.
     if !headers.contains_key(CONTENT_SECURITY_POLICY) {
         headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));

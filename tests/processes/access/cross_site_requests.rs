@@ -185,3 +185,50 @@ fn other_sites_cannot_tell_whether_a_key_exists() {
         }
     }
 }
+
+/// A proxy that adds a token to every request lets programs and pictures through, but gives a page no way to write.
+#[test]
+fn token_from_a_proxy_admits_no_forged_request() {
+    const BEARER: (&str, &str) = ("Authorization", "Bearer secret-0123456789");
+    const REBOUND: (&str, &str) = ("Host", "evil.example");
+    let env = TestEnv::new();
+    fs::write(env.path("cwd/tokens"), "admin secret-0123456789").unwrap();
+    let server = env.server(&["--token-file", "tokens"]);
+    server.request("PUT", "/kv/A", &[BEARER, REBOUND], Some(b"happy")).assert_status(201);
+    server.request("PUT", "/kv/A", &[BASIC, REBOUND], Some(b"evil")).assert_status(403);
+    server.wait_for_log("`evil.example` is not an allowed host name");
+
+    // To the browser, a rebound page has the same origin as the node. It sends `Origin` with every method but `GET`.
+    let same_origin = [BROWSER, REBOUND, ("Sec-Fetch-Site", "same-origin"), ("Sec-Fetch-Dest", "empty")];
+    for (method, path) in REQUESTS.into_iter().chain([("PUT", "/kv/A"), ("DELETE", "/kv/A")]) {
+        let origin: Headers = if method == "GET" { &[] } else { &[("Origin", "http://evil.example")] };
+        if path != "/verify/0" {
+            server
+                .request(method, path, &[&same_origin[..], origin, &[BEARER]].concat(), None)
+                .assert_status(403);
+        }
+    }
+    for forged in FORGED {
+        for (method, path) in REQUESTS {
+            let reply = server.request(method, path, &[forged, &[BEARER]].concat(), None);
+            assert_eq!(reply.status, 403, "{method} {path} {forged:?}: {}", reply.text());
+        }
+    }
+
+    let picture = [BROWSER, ("Sec-Fetch-Site", "same-site"), ("Sec-Fetch-Dest", "image")];
+    let reply = server.request("GET", "/kv/A", &[&picture[..], &[BEARER]].concat(), None);
+    assert_eq!(
+        (reply.text().as_str(), reply.header("cross-origin-resource-policy")),
+        ("happy", Some("same-site"))
+    );
+    assert_eq!(reply.header("content-security-policy"), Some("sandbox"));
+    for (path, credentials) in [("/kv/A", BASIC), ("/kv", BEARER), ("/watch", BEARER)] {
+        server.request("GET", path, &[&picture[..], &[credentials]].concat(), None).assert_status(403);
+    }
+
+    // A node without a token file takes any text for a token, which proves nothing.
+    let open = Cluster::start();
+    for method in ["GET", "DELETE"] {
+        open.server.request(method, "/kv/A", &[BEARER, REBOUND], None).assert_status(403);
+    }
+}
