@@ -98,6 +98,11 @@ impl Pool {
         self.held() < self.limit() / 8
     }
 
+    /// Returns whether at least half of the pool is free.
+    pub fn is_half_free(&self) -> bool {
+        self.held() <= self.limit() / 2
+    }
+
     /// Returns whether [`Reservation::grow_or_overdraw`] would currently succeed.
     pub fn admits(&self, tenant: Tenant, amount: usize) -> bool {
         self.is_idle() || self.fits(&self.ledger.lock().held, tenant, amount)

@@ -65,7 +65,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_millis(100);
 const ACCEPTOR_DELAY: Duration = Duration::from_millis(10);
 
 /// The kernel drops a connection whose output stays unacknowledged for this long (`TCP_USER_TIMEOUT`). This also
-/// applies when a client stops reading.
+/// applies when a client stops reading. A [download](super::socket::ReadAhead::expect_slow_reader) gets longer.
 const USER_TIMEOUT_MS: u32 = 30_000;
 /// TCP keepalive probes start after a connection has been idle for this long. An unresponsive peer is dropped once
 /// it has been silent for [`USER_TIMEOUT_MS`], which overrides the probe count (see tcp(7)).

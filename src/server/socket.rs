@@ -18,6 +18,9 @@ use tokio_rustls::server::TlsStream;
 const HEAD_STEP: usize = 1 << 10;
 /// Number of bytes to read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
+/// How long the client of a download may accept nothing. A proxy in front of a reader of 20 kB a second has buffers of several
+/// MB, and keeps its window closed for over a minute at a time.
+const DOWNLOAD_TIMEOUT_MS: u32 = 300_000;
 
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
@@ -53,12 +56,13 @@ pub struct Socket {
     /// Set for HTTP only. The other protocols limit their own buffers.
     pub read_ahead: Option<Arc<ReadAhead>>,
     write_blocked: bool,
+    has_download_timeout: bool,
 }
 
 impl Socket {
     /// Wraps a stream without limiting reads.
     pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<OpenConnection>) -> Socket {
-        Socket { stream, connection, read_ahead: None, write_blocked: false }
+        Socket { stream, connection, read_ahead: None, write_blocked: false, has_download_timeout: false }
     }
 
     /// Limits reading with a [`ReadAhead`], and pauses it while the client is not accepting output. HTTP needs
@@ -123,6 +127,12 @@ impl AsyncRead for Socket {
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        if !self.has_download_timeout
+            && self.read_ahead.as_ref().is_some_and(|http| http.has_download.load(Relaxed))
+        {
+            self.has_download_timeout = true;
+            crate::system::set_user_timeout(self.stream.tcp(), DOWNLOAD_TIMEOUT_MS)?;
+        }
         let written = self.stream.as_mut().poll_write(cx, bytes);
         if self.write_blocked && written.is_ready() {
             cx.waker().wake_by_ref();
@@ -151,6 +161,7 @@ pub struct ReadAhead {
     allowance: AtomicUsize,
     serving: AtomicBool,
     at_end: AtomicBool,
+    has_download: AtomicBool,
     paused: AtomicWaker,
 }
 
@@ -169,6 +180,12 @@ impl ReadAhead {
     /// Allows the next slice of a body of unknown length to be read.
     pub fn allow_more_body(&self) {
         self.allow(BODY_STEP);
+    }
+
+    /// Gives the client [`DOWNLOAD_TIMEOUT_MS`] to accept output, from now on. The kernel cannot tell a reader that pauses from
+    /// one that has gone.
+    pub fn expect_slow_reader(&self) {
+        self.has_download.store(true, Relaxed);
     }
 
     /// Returns whether the client has closed its side of the connection. actix does not report this to a response

@@ -158,7 +158,8 @@ impl Reader {
     ) -> Result<(Bytes, Reservation)> {
         let mut memory = pools::REPLIES.empty(tenant);
         let mut permits = None;
-        if memory.grow(read.range.len()).is_err() {
+        // A download may pause for minutes. It can do without the memory, so it leaves half to the replies that cannot.
+        if !pools::REPLIES.is_half_free() || memory.grow(read.range.len()).is_err() {
             read.range.end = read.range.end.min(read.range.start + SLICE_BYTES);
             permits = Some(&pools::UNBUFFERED_READS);
         }

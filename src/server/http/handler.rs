@@ -134,6 +134,9 @@ impl Handler {
                         &observed,
                     );
                 }
+                if endpoint.reads_one_value() && respond::may_wait_for_reader(&response) {
+                    read_ahead.expect_slow_reader();
+                }
                 let memory = pools::REPLIES.empty(caller.tenant());
                 let response = respond::charge(response, memory, endpoint.modifies());
                 (endpoint, response)

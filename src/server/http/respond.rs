@@ -3,8 +3,8 @@
 use super::error;
 use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, etag_matches};
 use crate::error::{Error, ErrorCode};
-use crate::limits::{Reservation, UNCHARGED_BYTES};
-use crate::store::record::Meta;
+use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
+use crate::store::record::{CHUNK_SIZE, Meta};
 use actix_web::HttpResponse;
 use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream};
 use actix_web::http::header::{
@@ -205,6 +205,13 @@ pub fn range_offsets(headers: &HeaderMap) -> Option<(i64, i64)> {
 
 fn last_modified(meta: &Meta) -> String {
     HttpDate::from(SystemTime::UNIX_EPOCH + Duration::from_millis(meta.modified)).to_string()
+}
+
+/// Returns whether `response` has a value that may take long to read, and the node can afford to wait. A value of up to a
+/// chunk stays in memory meanwhile, so such downloads get at most half of the memory for replies.
+pub fn may_wait_for_reader(response: &HttpResponse) -> bool {
+    let BodySize::Sized(size) = response.body().size() else { return false };
+    size > CHUNK_SIZE as u64 || size > UNCHARGED_BYTES as u64 && pools::REPLIES.is_half_free()
 }
 
 /// Charges a large in-memory body to the caller's share of `budget` until it has been sent, and streams it in
