@@ -15,8 +15,7 @@ impl Client {
     /// The two clients share their connections and the topology, and no request is sent. Administrative methods,
     /// such as [`Client::clear_group`], still apply to all databases.
     ///
-    /// Each of the databases 1 to 254 lives in one slot, so a [batch](Client::batch) there needs no hash tag. Their
-    /// maximum key length is three bytes less than [`MAX_KEY_LEN`].
+    /// Each of the databases 1 to 254 lives in one slot, so a [batch](Client::batch) there needs no hash tag.
     ///
     /// # Errors
     ///
@@ -75,14 +74,13 @@ impl Client {
     /// Returns the stored form of a key. Checking its length cannot be left to the server, because an empty key
     /// would address a different route.
     pub(crate) fn stored_key(&self, name: &[u8]) -> Result<Vec<u8>> {
-        let max_len = MAX_KEY_LEN - self.database_prefix.len();
         let code = match name.len() {
             0 => ErrorCode::KeyEmpty,
-            length if length > max_len => ErrorCode::KeyTooLong,
+            length if length > MAX_KEY_LEN => ErrorCode::KeyTooLong,
             _ => return Ok(self.stored_prefix(name)),
         };
         Err(Error::new(code, format!("the key is {} bytes long", name.len()))
-            .hint(format!("keys must be 1 to {max_len} bytes long")))
+            .hint(format!("keys must be 1 to {MAX_KEY_LEN} bytes long")))
     }
 
     /// Returns `body` with its keys in their stored form.

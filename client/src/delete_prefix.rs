@@ -4,7 +4,7 @@ use crate::Client;
 use crate::api::DeletedKeys;
 use crate::error::{Error, ErrorCode, Result};
 use crate::http::{NodeRequest, NodeResponse};
-use crate::kv::percent_encode;
+use crate::kv::{MAX_QUERY_LEN, percent_encode};
 use crate::routes::Target;
 use ureq::http::Method;
 
@@ -51,6 +51,10 @@ impl Client {
             match page.after {
                 Some(key) => after = percent_encode(&key.0),
                 None => return Ok(deleted),
+            }
+            // The cursor only saves time, because the keys before it are gone.
+            if prefix.len() + after.len() > MAX_QUERY_LEN {
+                after.clear();
             }
         }
     }

@@ -29,7 +29,7 @@ pub enum ErrorCode {
     MethodNotAllowed,
     /// The key is empty.
     KeyEmpty,
-    /// The key is longer than 4096 bytes.
+    /// The key is longer than [`MAX_KEY_LEN`](crate::MAX_KEY_LEN) bytes.
     KeyTooLong,
     /// The value is larger than the worker's `--max-value`.
     ValueTooLarge,

@@ -14,6 +14,10 @@ use ureq::http::Method;
 
 /// Number of keys that a scan fetches per request.
 const SCAN_PAGE_SIZE: usize = 1000;
+/// The room that a URL has for an encoded prefix and an encoded cursor.
+pub(crate) const MAX_QUERY_LEN: usize = 65_000;
+/// A prefix of this length fits beside any key, even if all their bytes are escaped.
+const SHORTENED_PREFIX_LEN: usize = MAX_QUERY_LEN / 3 - crate::MAX_KEY_LEN - 3;
 
 /// Bytes to percent-encode: all except the unreserved characters of RFC 3986. Dots are encoded as well, so
 /// that the keys `.` and `..` are not treated as relative path segments.
@@ -316,18 +320,24 @@ impl Iterator for Scan<'_> {
             if let Some(entry) = self.page.next() {
                 return Some(Ok(ListedKey { key: self.client.key_name(entry.key), ..entry }));
             }
-            let prefix = percent_encode(&self.prefix);
+            let mut prefix = percent_encode(&self.prefix);
             let after = percent_encode(&self.after.take()?);
+            if prefix.len() + after.len() > MAX_QUERY_LEN {
+                prefix = percent_encode(&self.prefix[..self.prefix.len().min(SHORTENED_PREFIX_LEN)]);
+            }
             let request = NodeRequest::idempotent(
                 Method::GET,
                 format!("/kv?prefix={prefix}&after={after}&limit={SCAN_PAGE_SIZE}"),
             );
-            let page: ListPage = match self.client.execute(Target::Any, &request, NodeResponse::json) {
+            let mut page: ListPage = match self.client.execute(Target::Any, &request, NodeResponse::json) {
                 Ok(page) => page,
                 Err(error) => return Some(Err(error)),
             };
+            // A shortened prefix selects more keys.
+            page.keys.retain(|listed| listed.key.0.starts_with(&self.prefix));
             self.page = page.keys.into_iter();
-            self.after = page.after.map(|key| key.0);
+            self.after =
+                page.after.map(|key| key.0).filter(|key| key.starts_with(&self.prefix) || *key < self.prefix);
         }
     }
 }

@@ -126,7 +126,7 @@ use std::time::{Duration, Instant};
 use ureq::Agent;
 
 /// Maximum length of a key, in bytes.
-pub const MAX_KEY_LEN: usize = 4096;
+pub const MAX_KEY_LEN: usize = 16 << 10;
 /// Maximum size of a value returned by [`Client::get`], in bytes. Use [`Client::download`] for larger values.
 pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 /// Upper bound on the request timeout. Retries must end well before the request ID expires on the server, which

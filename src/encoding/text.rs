@@ -131,7 +131,9 @@ pub fn format_table(header: &str, right_aligned: &[usize], rows: impl IntoIterat
     let rows: Vec<Vec<&str>> = rows.iter().map(|row| row.split('\t').collect()).collect();
     let width =
         |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
-    let widths: Vec<usize> = (0..).map_while(width).collect();
+    // One long key must not pad every row. `format!` also panics beyond a width of 65,535.
+    const MAX_WIDTH: usize = 200;
+    let widths: Vec<usize> = (0..).map_while(width).map(|width| width.min(MAX_WIDTH)).collect();
     let mut text = String::new();
     for row in &rows {
         let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, width))| {

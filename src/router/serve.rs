@@ -192,8 +192,7 @@ mod tests {
                 Request { transactions, ..Request::single(caller.clone(), Transaction::default()) };
             check_forwarded(&mut request).map(|()| request.reply_target_bytes).map_err(|error| error.code())
         };
-        let set =
-            |size| Transaction::single(Set::new(Key::new(0, "k".into()).unwrap(), vec![0; size].into()));
+        let set = |size| Transaction::single(Set::new(Key::new(0, "k".into()), vec![0; size].into()));
         let cleanup = || vec![Transaction::single(InternalCommand::Cleanup)];
         assert_eq!(check(&writer, vec![set(1)]), Ok(1 << 20));
         assert_eq!(check(&writer, vec![set(1); 1025]), Err(ErrorCode::RequestTooLarge));

@@ -250,7 +250,7 @@ impl World {
     fn write_to_database(&mut self, number: u8) {
         let [kept, temporary] = [(KEPT, 15), ("temporary", 2)].map(|(prefix, last)| {
             let name = format!("{prefix}{}", self.sys.between(0, last));
-            Key::new(number, name.into()).expect("the key has a valid length")
+            Key::new(number, name.into())
         });
         let value = vec![b'v'; self.sys.between(1, MAX_VALUE_BYTES) as usize].into();
         let transaction = match self.sys.between(0, 11) {

@@ -31,7 +31,7 @@ impl World {
         // One transaction for each database. That of database 0 has a key in each slot.
         let mut transactions = vec![(0..keys::slots().len()).map(keys::key).collect::<Vec<Key>>()];
         for number in databases::NUMBERS {
-            transactions.push(vec![Key::new(number, "key".into()).expect("the key has a valid length")]);
+            transactions.push(vec![Key::new(number, "key".into())]);
         }
         // Database 0 may be spread.
         transactions.extend((0..keys::slots().len()).map(|number| vec![keys::key(number)]));

@@ -443,7 +443,7 @@ fn invalid_keys_are_rejected_locally() {
     let client = client(&node.address);
     let put_error = |key: &[u8], value: &[u8]| client.put(key, value).unwrap_err().code();
     assert_eq!(put_error(b"", b"x"), ErrorCode::KeyEmpty);
-    assert_eq!(put_error(&[b'a'; 4097], b"x"), ErrorCode::KeyTooLong);
+    assert_eq!(put_error(&[b'a'; crate::MAX_KEY_LEN + 1], b"x"), ErrorCode::KeyTooLong);
     assert!(node.requests().is_empty());
 }
 

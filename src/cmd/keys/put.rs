@@ -24,7 +24,7 @@ const MAX_SPOOL_MEMORY: usize = 1 << 20;
 /// Arguments of `catstore put`.
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Key (1 to 4096 bytes)
+    /// Key (1 byte to 16 KiB)
     #[arg(value_name = "KEY")]
     key: OsString,
     /// Value, or `-` to read it from standard input
@@ -41,7 +41,7 @@ pub struct Args {
 /// Arguments of `catstore put-file`.
 #[derive(Debug, clap::Args)]
 pub struct FileArgs {
-    /// Key (1 to 4096 bytes)
+    /// Key (1 byte to 16 KiB)
     #[arg(value_name = "KEY")]
     key: OsString,
     /// File or pipe to upload

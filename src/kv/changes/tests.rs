@@ -131,7 +131,7 @@ fn migrate_slots(groups: &mut [Group], id: u64, from: u32, to: u32, slots: SlotS
 }
 
 fn key(name: &str) -> Key {
-    Key::new(0, name.as_bytes().to_vec().into()).unwrap()
+    Key::new(0, name.as_bytes().to_vec().into())
 }
 
 fn set(name: &str, value: &str) -> Command {
@@ -309,7 +309,7 @@ fn corrupt_forged_and_foreign_cursors_are_rejected() {
 
 #[test]
 fn only_a_database_prefix_selects_other_databases() {
-    let stored = Key::new(3, "a".into()).unwrap();
+    let stored = Key::new(3, "a".into());
     let matches = |length| Filter::prefix(stored[..length].to_vec()).matches(&stored);
     assert_eq!([0, 1, 2, 4].map(matches), [false, false, true, true]);
 }

@@ -107,7 +107,7 @@ fn count_strings(load: &[u8]) -> usize {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
+/// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`] or [`ErrorCode::KeyEmpty`].
 pub fn parse(mut load: &[u8], limits: &RequestLimits) -> Result<(usize, Transaction)> {
     let transaction =
         Transaction { atomicity: Atomicity::AllOrNothing, leaves_no_mark: true, ..Transaction::default() };

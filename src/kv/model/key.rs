@@ -1,16 +1,20 @@
 //! Keys in their stored form.
+//!
+//! A key whose name is too long cannot be created, so it is missing for every other command. A cache that uses whole queries
+//! as keys then gets a miss instead of an error. Such a name is cut to one byte more than the limit, which keeps it impossible,
+//! and bounds what it costs.
 
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::encoding::codec::Blob;
 use crate::encoding::text::printable;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 use std::fmt;
 use std::ops::Deref;
 
-/// Maximum length of a stored key in bytes, including its database prefix.
-pub const MAX_KEY_LEN: usize = 4096;
+/// Maximum length of the name of a key in bytes. Percent-encoded, it still fits a URL and the header of an archive.
+pub const MAX_KEY_LEN: usize = 16 << 10;
 
 /// Marks the name under which a restore or an import builds a large value before it replaces a key.
 pub const STAGING_INFIX: &str = ".catstore-staging-";
@@ -26,26 +30,41 @@ pub struct Key(Blob);
 
 impl Key {
     /// Creates the key `name` in `database`.
-    ///
-    /// # Errors
-    ///
-    /// [`ErrorCode::KeyTooLong`].
-    pub fn new(database: u8, name: Blob) -> Result<Key> {
-        check_length(name.len().max(1))?;
-        Key::from_stored(if database == 0 && !name.is_empty() {
-            name
-        } else {
-            stored_key(database, &name).into()
-        })
+    #[inline]
+    pub fn new(database: u8, name: Blob) -> Key {
+        if database == 0 && (1..=MAX_KEY_LEN).contains(&name.len()) {
+            return Key(name);
+        }
+        // In database 0, the name may be the stored form of another database's key.
+        let kept = name.len().min(MAX_KEY_LEN + 1 + name.len() - split_database(&name).1.len());
+        Key(stored_key(database, &name[..kept]).into())
     }
 
     /// Creates a key from its stored form, which is how the HTTP API names keys.
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::KeyEmpty`] or [`ErrorCode::KeyTooLong`].
+    /// [`ErrorCode::KeyEmpty`].
     pub fn from_stored(stored: Blob) -> Result<Key> {
-        check_length(stored.len()).map(|()| Key(stored))
+        if stored.is_empty() {
+            return Err(Error::new(ErrorCode::KeyEmpty, "the key is empty").hint(length_hint()));
+        }
+        Ok(Key::new(0, stored))
+    }
+
+    /// Checks that the key can be created.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::KeyTooLong`].
+    #[inline]
+    pub fn check_length(&self) -> Result<()> {
+        if self.len() <= MAX_KEY_LEN || self.name().len() <= MAX_KEY_LEN {
+            return Ok(());
+        }
+        let error =
+            Error::new(ErrorCode::KeyTooLong, "the key is too long").outcome(ErrorOutcome::NothingWritten);
+        Err(error.hint(length_hint()))
     }
 
     /// The Redis database that the key belongs to.
@@ -68,13 +87,8 @@ impl Key {
     }
 }
 
-fn check_length(length: usize) -> Result<()> {
-    let code = match length {
-        0 => ErrorCode::KeyEmpty,
-        1..=MAX_KEY_LEN => return Ok(()),
-        _ => ErrorCode::KeyTooLong,
-    };
-    Err(Error::new(code, format!("the key is {length} bytes long")).hint("keys must be 1 to 4096 bytes long"))
+fn length_hint() -> String {
+    format!("keys must be 1 to {MAX_KEY_LEN} bytes long")
 }
 
 impl Deref for Key {

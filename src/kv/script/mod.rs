@@ -196,7 +196,7 @@ impl ScriptCommand {
         let keys = key_names
             .iter()
             .filter(|name| !name.is_empty())
-            .filter_map(|name| Key::new(database, name.clone()).ok())
+            .map(|name| Key::new(database, name.clone()))
             .collect();
         let program = program.into();
         let read_only = read_only || matches!(&program, Program::Script(script) if script.no_writes);

@@ -182,7 +182,7 @@ fn keyspace() -> Vec<String> {
     transcript.redis(6, "FLUSHDB");
     transcript.redis(5, "SET large LONGLONG");
     let receipt = Some(receipts::ReceiptId { session: [7; 16], number: 3 });
-    let take = StringCommand::GetDelete(Key::new(5, "large".into()).unwrap());
+    let take = StringCommand::GetDelete(Key::new(5, "large".into()));
     transcript.record(
         "A large receipt under a limit",
         &Request { receipt, ..pipeline([Transaction::single(take)]) },

@@ -363,7 +363,7 @@ fn every_key_access_checks_permissions() {
     let mut group = Group::new();
     for (role, command) in [
         (Role::Read, set("a", "1")),
-        (Role::Write, KeyCommand::Delete(vec![key("a"), Key::new(1, "a".into()).unwrap()]).into()),
+        (Role::Write, KeyCommand::Delete(vec![key("a"), Key::new(1, "a".into())]).into()),
         (Role::Write, KeyspaceCommand::Clear.into()),
         (Role::Write, InternalCommand::Cleanup.into()),
     ] {
@@ -625,7 +625,7 @@ fn values_with_the_same_checksum_are_not_mistaken_for_retries() {
 #[test]
 fn listing_pages_through_database_zero() {
     let mut group = Group::new();
-    let other = Set::new(Key::new(3, "a".into()).unwrap(), "1".into());
+    let other = Set::new(Key::new(3, "a".into()), "1".into());
     group.multi([set("a", "1"), set("b", "2"), set("c", "3"), other.into()]).unwrap();
     let list = |after: Option<&'static str>| {
         KeyspaceCommand::List(ListQuery {

@@ -35,7 +35,7 @@ fn chunk(number: u32) -> Transaction {
 }
 
 fn chunk_of(size: Option<u64>, number: u32) -> Transaction {
-    let key = Key::new(DATABASE, "file".into()).unwrap();
+    let key = Key::new(DATABASE, "file".into());
     let command = UploadCommand::put_chunk(key, UploadId::default(), number, vec![0; 600].into());
     Transaction::single(command.announcing(size))
 }
@@ -154,7 +154,7 @@ fn volatile_cache_keeps_keys_without_a_ttl_after_rollbacks() {
             }
             let rows = group.rows();
             for key in &permanent {
-                let row = keys::record(&Key::new(DATABASE, key.clone().into()).unwrap());
+                let row = keys::record(&Key::new(DATABASE, key.clone().into()));
                 assert!(rows.contains_key(&row), "seed {seed}: {key} was evicted without a TTL");
             }
         }
@@ -270,7 +270,7 @@ fn expired_keys_make_room_for_a_write_whatever_a_neighbor_has_to_expire() {
 fn writers_wait_for_their_garbage_and_slow_downloads_give_way() {
     let mut group = Group::new();
     group.set_policy(limit(1, 16 * MIB as u64, false));
-    let file = Key::new(DATABASE, "file".into()).unwrap();
+    let file = Key::new(DATABASE, "file".into());
     let write = pipeline([Transaction::single(Set::new(file.clone(), vec![7; 6 * MIB].into()))]);
     let mut downloads = Vec::new();
     for _ in 0..4 {
@@ -289,7 +289,7 @@ fn writers_wait_for_their_garbage_and_slow_downloads_give_way() {
 fn receipts_of_a_database_have_a_budget() {
     let mut group = Group::new();
     group.set_policy(limit(1, 8 * MIB as u64, false));
-    let file = Key::new(DATABASE, "file".into()).unwrap();
+    let file = Key::new(DATABASE, "file".into());
     group.run(Set::new(file.clone(), vec![7; 7 * MIB].into()));
     let receipt_bytes = |group: &Group| {
         let parts =
@@ -318,7 +318,7 @@ fn refused_transaction_does_not_break_a_later_watch() {
     let mut group = Group::new();
     group.set_policy(limit(1, 50, false));
     assert_eq!(group.attempt("SET a 1;DEL a;SET b #"), Err(ErrorCode::DatabaseFull));
-    let watch = group.watch_key(Key::new(DATABASE, "a".into()).unwrap());
+    let watch = group.watch_key(Key::new(DATABASE, "a".into()));
     assert!(group.holds(&watch));
 }
 
@@ -344,7 +344,7 @@ fn holes_and_content_types_count_towards_the_limit() {
     let mut group = Group::new();
     group.set_policy(limit(1, 200, false));
     assert_eq!(group.attempt("SETRANGE sparse 100000000 x"), Err(ErrorCode::DatabaseFull));
-    let empty = Set::new(Key::new(DATABASE, "a".into()).unwrap(), Blob::default());
+    let empty = Set::new(Key::new(DATABASE, "a".into()), Blob::default());
     let typed = Transaction::single(Set { content_type: "x".repeat(255), ..empty });
     assert_eq!(group.transact(typed).unwrap_err().code(), ErrorCode::DatabaseFull);
 }

@@ -622,6 +622,7 @@ impl Txn<'_> {
             self.record_expiry(entry.key, old)?;
         }
         if !entry.exists() {
+            entry.key.check_length()?;
             self.notify(NotifyFlags::NEW, "new", entry.key)?;
         }
         self.update_indexes(entry.key, entry.stored_meta(), Some(meta))

@@ -6,7 +6,7 @@ use crate::api::MAX_SUB_DATABASE;
 use crate::api::slots::DATABASE_COUNT;
 use crate::encoding::codec::Blob;
 use crate::kv::model::number::{parse_double, parse_integer};
-use crate::kv::model::{CommandError, CommandErrorKind, Key};
+use crate::kv::model::{CommandError, CommandErrorKind, Key, MAX_KEY_LEN};
 use crate::kv::txn::collection::hashed::ScanOptions;
 use bytes::Bytes;
 use std::borrow::Cow;
@@ -68,6 +68,11 @@ impl TimeUnit {
 /// Returns the first 128 bytes of an argument as text, for matching options and for error messages.
 pub(crate) fn excerpt(argument: &[u8]) -> Cow<'_, str> {
     String::from_utf8_lossy(&argument[..argument.len().min(128)])
+}
+
+fn check_length(key: &Key) -> Result<(), CommandError> {
+    key.check_length()
+        .map_err(|_| CommandError::limit(format_args!("key length must be at most {MAX_KEY_LEN} bytes")))
 }
 
 /// The error for a command with too few or too many arguments.
@@ -165,14 +170,23 @@ impl<'a> Args<'a> {
     }
 
     pub(crate) fn key_in(&self, database: u8, index: usize) -> Result<Key, CommandError> {
-        match Key::new(database, self.blob(index)) {
-            Err(_) if database == 0 => Err(CommandError::limit("key length must be at most 4096 bytes")),
-            Err(_) => Err(CommandError::limit("key length must be at most 4093 bytes in this database")),
-            Ok(key) if self.is_replicated && key.database() != database => Err(CommandError::new(
-                "ERR its key starts with a prefix that is reserved for other databases",
-            )),
-            Ok(key) => Ok(key),
+        let key = Key::new(database, self.blob(index));
+        // An import reports the keys that it leaves out.
+        if self.is_replicated {
+            check_length(&key)?;
+            if key.database() != database {
+                return Err(CommandError::new(
+                    "ERR its key starts with a prefix that is reserved for other databases",
+                ));
+            }
         }
+        Ok(key)
+    }
+
+    /// Like [`Args::key`], for a command that several groups may execute. None of them may write if a key is too long.
+    pub(crate) fn creatable_key(&self, index: usize) -> Result<Key, CommandError> {
+        let key = self.key(index)?;
+        check_length(&key).map(|()| key)
     }
 
     pub(crate) fn keys(&self, indexes: Range<usize>) -> Result<Vec<Key>, CommandError> {

@@ -178,10 +178,11 @@ fn list(
     scan: &KeyScan,
     after: Option<Blob>,
 ) -> Result<(Vec<Reply>, Option<Blob>), Failure> {
-    let prefix = txn.caller().stored_prefix(database, fixed_prefix(&scan.pattern))?;
+    let prefix = fixed_prefix(&scan.pattern);
     if prefix.len() > MAX_KEY_LEN {
         return Ok((Vec::new(), None));
     }
+    let prefix = txn.caller().stored_prefix(database, prefix)?;
     let query = ListQuery { prefix: prefix.into(), after, limit: scan.count, values: false };
     let Reply::Page(page) = KeyspaceCommand::List(query).execute(txn)? else { return Err(malformed()) };
     let mut matcher = txn.budget.matcher();

@@ -186,7 +186,7 @@ impl Sort {
         let rest = &pattern[star + 1..];
         let arrow = memchr::memmem::find(rest, b"->").filter(|arrow| arrow + 2 < rest.len());
         let name = [&pattern[..star], element, &rest[..arrow.unwrap_or(rest.len())]].concat();
-        let Ok(key) = Key::new(self.key.database(), name.into()) else { return Ok(None) };
+        let key = Key::new(self.key.database(), name.into());
         let entry = txn.lookup(&key).map_err(|failure| match failure {
             // Redirecting the command would not help, because the sorted key is here.
             Failure::NotOwner(_) => {

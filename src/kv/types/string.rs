@@ -402,7 +402,7 @@ fn parse_pairs(args: &Args<'_>) -> Result<Vec<(Key, Blob)>, CommandError> {
     if args.len().is_multiple_of(2) {
         return Err(wrong_arity(&args.name()));
     }
-    (1..args.len()).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1)))).collect()
+    (1..args.len()).step_by(2).map(|index| Ok((args.creatable_key(index)?, args.blob(index + 1)))).collect()
 }
 
 /// `MSETEX count key value ... [NX | XX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL]`
@@ -417,7 +417,7 @@ fn parse_set_many_expire(args: &Args<'_>) -> ParseResult {
     else {
         return Err(SYNTAX);
     };
-    let pairs = (2..end).step_by(2).map(|index| Ok((args.key(index)?, args.blob(index + 1))));
+    let pairs = (2..end).step_by(2).map(|index| Ok((args.creatable_key(index)?, args.blob(index + 1))));
     Ok(StringCommand::SetManyExpire { pairs: pairs.collect::<Result<_, CommandError>>()?, ttl, condition }
         .into())
 }

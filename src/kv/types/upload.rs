@@ -168,6 +168,7 @@ fn put_chunk(
 }
 
 fn start(txn: &mut Txn<'_>, id: UploadId, key: &Key) -> Result<Upload, Failure> {
+    key.check_length()?;
     if adjust_quota(txn, Counted::Uploads, id.tenant(), 1)? > MAX_UPLOADS && id.is_resumable() {
         let detail =
             format!("this token has {MAX_UPLOADS} unfinished uploads in the group, which is the limit");

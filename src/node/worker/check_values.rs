@@ -4,7 +4,7 @@ use crate::api::VerificationStats;
 use crate::api::slots::slot;
 use crate::backoff::Backoff;
 use crate::error::Result;
-use crate::kv::{Keyspace, verify};
+use crate::kv::{Keyspace, MAX_KEY_LEN, verify};
 use crate::replica::Replica;
 use crate::store::keys;
 use crate::store::record::Record;
@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-/// The number of keys listed per snapshot. Holding a snapshot for long would delay value-log GC and shutdown.
-const PAGE_ROWS: usize = 2000;
+/// The number of keys listed per snapshot, which take at most 8 MiB. Holding a snapshot for long would delay value-log GC and
+/// shutdown.
+const PAGE_ROWS: usize = (8 << 20) / MAX_KEY_LEN;
 /// How long to wait for a corrupt value to be repaired from another replica, and how often to check.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);

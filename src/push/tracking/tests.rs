@@ -2,7 +2,7 @@ use super::*;
 use crate::store::record::ValueType;
 
 fn key(name: &'static str) -> Key {
-    Key::new(0, name.into()).unwrap()
+    Key::new(0, name.into())
 }
 
 fn client(tracking: &Arc<Tracking>, caller: Caller, prefixes: Vec<Blob>) -> (Tracker, Arc<Inbox>) {

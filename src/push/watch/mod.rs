@@ -94,7 +94,7 @@ impl Push {
     ) -> Result<Watcher> {
         let WatchOptions { filter, since, initial, values } = options;
         if filter.exact || !filter.prefix.is_empty() {
-            Key::from_stored(filter.prefix.clone())?;
+            Key::from_stored(filter.prefix.clone())?.check_length()?;
         }
         caller.check_key(&filter.prefix)?;
         let admission = pools::WATCHERS.reserve(caller.tenant(), 1);

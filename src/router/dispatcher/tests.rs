@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(9);
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 fn key(name: &str) -> Key {
-    Key::new(0, name.to_owned().into()).unwrap()
+    Key::new(0, name.to_owned().into())
 }
 
 fn get(name: &str) -> Transaction {

@@ -5,7 +5,7 @@
 //! reads for all of its keys and yields, so that the reads of all connections are in flight together.
 
 use crate::clock::{self, Instant};
-use crate::kv::{Command, Keyspace, MAX_KEY_LEN, Request, StringCommand};
+use crate::kv::{Command, Keyspace, Request, StringCommand};
 use crate::limits::{blocking, pools};
 use crate::replica::Replica;
 use crate::router::Router;
@@ -89,5 +89,5 @@ fn keys_of(request: &Request) -> impl Iterator<Item = (&[u8], bool)> {
         guarded.chain(of_commands)
     });
     // Stop at the first invalid key, so that a request cannot make this loop expensive.
-    keys.take_while(|(key, _)| key.len() <= MAX_KEY_LEN && request.caller.check_key(key).is_ok())
+    keys.take_while(|(key, _)| request.caller.check_key(key).is_ok())
 }

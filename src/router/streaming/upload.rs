@@ -118,6 +118,7 @@ impl Router {
         body: impl Stream<Item = Result<Bytes>>,
         options: Options,
     ) -> Result<(Reply, u64)> {
+        put.key.check_length()?;
         check_value_size(length.unwrap_or(0), self.max_value.min(MAX_VALUE_SIZE))?;
         let tenant = caller.tenant();
         let mut reader =

@@ -144,8 +144,8 @@ async fn parse_body<T: Send + 'static>(
 ///
 /// # Errors
 ///
-/// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`],
-/// [`ErrorCode::KeyTooLong`] or [`ErrorCode::CrossSlot`].
+/// [`ErrorCode::BadRequest`], [`ErrorCode::RequestTooLarge`], [`ErrorCode::ValueTooLarge`], [`ErrorCode::KeyEmpty`]
+/// or [`ErrorCode::CrossSlot`].
 pub fn parse(body: &[u8], database: u8, max_value: u64) -> Result<ParsedBatch> {
     let body: BatchBody = serde_json::from_slice(body).map_err(|error| {
         // The message can quote the whole input.
@@ -241,7 +241,6 @@ mod tests {
 
     #[test]
     fn invalid_batches_have_specific_error_codes() {
-        let long_key = format!(r#"{{"op":"delete","key":"{}"}}"#, "k".repeat(4097));
         let too_many = vec![r#"{"op":"delete","key":"a"}"#; MAX_BATCH_OPERATIONS + 1].join(",");
         for (operations, code) in [
             ("happy", ErrorCode::BadRequest),
@@ -253,7 +252,6 @@ mod tests {
             (r#"{"op":"put","key":"a","value":"large"}"#, ErrorCode::ValueTooLarge),
             (r#"{"op":"delete","key":""}"#, ErrorCode::KeyEmpty),
             (r#"{"op":"delete","key":"a"},{"op":"delete","key":"b"}"#, ErrorCode::CrossSlot),
-            (&long_key, ErrorCode::KeyTooLong),
             (&too_many, ErrorCode::RequestTooLarge),
         ] {
             let body = format!(r#"{{"ops":[{operations}]}}"#);

@@ -27,7 +27,7 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let prefix: Blob = call.caller.stored_prefix(call.database.0, &prefix)?.into();
     let after: Option<Blob> = call.query.bytes("after").map(|after| call.database.stored(after).into());
     for bound in after.iter().chain([&prefix]).filter(|bound| !bound.is_empty()) {
-        Key::from_stored(bound.clone())?;
+        Key::from_stored(bound.clone())?.check_length()?;
     }
     let limit = call.query.number("limit")?;
     if limit.is_some_and(|limit| !(1..=MAX_LIMIT).contains(&limit)) {

@@ -10,6 +10,9 @@ use crate::kv::{MAX_KEY_LEN, UploadId, UsageQuery};
 use crate::limits::blocking;
 use actix_web::HttpResponse;
 
+/// Matching one key takes up to this many steps for each of its bytes, and cannot be interrupted.
+const MAX_PATTERN_LEN: usize = 4096;
+
 /// `GET /usage`
 pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     let parse_type = |name: String| {
@@ -18,10 +21,10 @@ pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     };
     let query = UsageQuery {
         database: call.database.0,
-        prefix: bounded(&mut call, "prefix")?.unwrap_or_default(),
-        pattern: bounded(&mut call, "pattern")?,
+        prefix: bounded(&mut call, "prefix", MAX_KEY_LEN)?.unwrap_or_default(),
+        pattern: bounded(&mut call, "pattern", MAX_PATTERN_LEN)?,
         key_type: call.query.text("type")?.map(parse_type).transpose()?,
-        after: bounded(&mut call, "after")?,
+        after: bounded(&mut call, "after", MAX_KEY_LEN)?,
         until: None,
         limit: page_limit(&mut call)?,
         lists_keys: call.query.choice("keys", ["false", "true"])?,
@@ -69,11 +72,11 @@ fn uploads_response(UploadList { count, bytes, largest }: UploadList<Vec<u8>>) -
     respond::json(&UploadList { count, bytes, largest: largest.into_iter().map(convert).collect() }, false)
 }
 
-/// Removes a parameter that must not be longer than a key.
-fn bounded(call: &mut Call<'_>, name: &str) -> Result<Option<Vec<u8>>> {
+/// Removes a parameter that must not be longer than `max_len` bytes.
+fn bounded(call: &mut Call<'_>, name: &str, max_len: usize) -> Result<Option<Vec<u8>>> {
     let value = call.query.bytes(name);
-    if value.as_ref().is_some_and(|value| value.len() > MAX_KEY_LEN) {
-        return Err(bad_request(format!("the parameter `{name}` is longer than {MAX_KEY_LEN} bytes")));
+    if value.as_ref().is_some_and(|value| value.len() > max_len) {
+        return Err(bad_request(format!("the parameter `{name}` is longer than {max_len} bytes")));
     }
     Ok(value)
 }

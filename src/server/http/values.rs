@@ -270,7 +270,7 @@ pub async fn list(mut call: Call<'_>) -> Result<HttpResponse> {
     let after = call.query.bytes("after").map(|after| database.stored(after).into());
     let query = ListQuery { prefix, after, limit, values };
     for bound in query.after.iter().chain([&query.prefix]).filter(|bound| !bound.is_empty()) {
-        Key::from_stored(bound.clone())?;
+        Key::from_stored(bound.clone())?.check_length()?;
     }
     let stale = call.query.is_stale()?;
     let (mut page, lag) =

@@ -86,7 +86,10 @@ impl ExecReplies {
 
 fn exec_error(error: &Error) -> CommandError {
     match error.code() {
-        ErrorCode::RequestTooLarge | ErrorCode::ValueTooLarge | ErrorCode::BadRequest => {
+        ErrorCode::RequestTooLarge
+        | ErrorCode::ValueTooLarge
+        | ErrorCode::KeyTooLong
+        | ErrorCode::BadRequest => {
             CommandError::from(format!("EXECABORT Transaction discarded because of: {error}"))
                 .with_kind(from_error(error).kind())
         }

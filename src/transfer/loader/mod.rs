@@ -39,8 +39,8 @@ const FRAMING_BYTES: usize = 16;
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
-/// Maximum length of the suffix that is appended to a key to form its staging key.
-const MAX_STAGING_SUFFIX_LEN: usize = 48;
+/// A staging key starts with this much of its key. The search for one in the same slot hashes thousands of candidates.
+const MAX_STAGING_STEM_LEN: usize = 256;
 /// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
 const MAX_TTL_MS: i64 = i64::MAX / 2;
 /// The length at which a node cuts off the purpose in its audit line.
@@ -84,7 +84,7 @@ impl Incoming {
     pub fn new(info: KeyInfo) -> Incoming {
         static HAS_TEMP_DIR: LazyLock<bool> = LazyLock::new(|| tempfile::tempfile().is_ok());
         let string = tempfile::spooled_tempfile(if *HAS_TEMP_DIR { CHUNK_SIZE } else { MAX_UNSPOOLED_BYTES });
-        let omission = (info.key.len() > MAX_KEY_LEN)
+        let omission = (split_database(&info.key).1.len() > MAX_KEY_LEN)
             .then(|| Omission::Rejected(format!("the key is longer than {MAX_KEY_LEN} bytes")));
         Incoming {
             info,
@@ -479,8 +479,8 @@ pub(super) fn probe(client: &Client, keys: &[&[u8]]) -> Result<Vec<bool>> {
 /// Returns the stored form of a key from Redis, or why it cannot be stored.
 pub fn redis_key(database: u8, name: &[u8]) -> Result<Vec<u8>, String> {
     let key = stored_key(database, name);
-    if key.len() > MAX_KEY_LEN {
-        Err(format!("keys must be at most {} bytes long", MAX_KEY_LEN + name.len() - key.len()))
+    if name.len() > MAX_KEY_LEN {
+        Err(format!("keys must be at most {MAX_KEY_LEN} bytes long"))
     } else if split_database(&key) != (database, name) {
         Err("it starts with a prefix that is reserved for other databases".to_owned())
     } else {
@@ -532,7 +532,7 @@ fn weight(item: &Item, key: &[u8]) -> usize {
     item.size() + elements * ELEMENT_WEIGHT + commands * key.len()
 }
 
-/// Returns an unused key in the same slot and database as `key`. It starts with `key`.
+/// Returns an unused key in the same slot and database as `key`. It starts like `key`.
 fn staging_key(key: &[u8]) -> Vec<u8> {
     let prefix = staging_prefix(key);
     let target = slot(key);
@@ -548,7 +548,7 @@ fn staging_key(key: &[u8]) -> Vec<u8> {
 }
 
 fn staging_prefix(key: &[u8]) -> Vec<u8> {
-    [&key[..key.len().min(MAX_KEY_LEN - MAX_STAGING_SUFFIX_LEN)], STAGING_INFIX.as_bytes()].concat()
+    [&key[..key.len().min(MAX_STAGING_STEM_LEN)], STAGING_INFIX.as_bytes()].concat()
 }
 
 fn spool_error(error: io::Error) -> Error {
@@ -564,7 +564,7 @@ mod tests {
 
     #[test]
     fn staging_key_shares_the_slot_and_the_database_of_its_key() {
-        let late_tag = [&[b'x'; 4090][..], b"{tag}"].concat();
+        let late_tag = [&[b'x'; MAX_KEY_LEN - 5][..], b"{tag}"].concat();
         let in_database = [&database_prefix(3)[..], b"queue"].concat();
         for key in [&b"queue"[..], b"{user}queue", b"a{}b", b"a{b", &late_tag, &in_database] {
             let staging = staging_key(key);

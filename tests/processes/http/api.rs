@@ -428,7 +428,11 @@ fn max_value_applies_to_every_write_path() {
             send(&too_large).assert_problem(413, "value_too_large");
             node.assert_value("A", &fits);
         }
-        assert_eq!(node.get(&format!("/kv/{}", "k".repeat(4097))).error_code(), "key_too_long", "{name}");
+        assert_eq!(
+            node.get(&format!("/put/{}/x", "k".repeat(16_385))).error_code(),
+            "key_too_long",
+            "{name}"
+        );
         if name == "master" {
             // Only workers serve `/put_file`.
             assert!((400..500).contains(&node.get(&file).status));

@@ -38,7 +38,7 @@ impl Connection {
 fn errors_are_problem_documents_with_specific_codes() {
     let env = TestEnv::new();
     let master = env.master();
-    let long_key = format!("/get/{}", "k".repeat(4097));
+    let long_key = format!("/put/{}/x", "k".repeat(16_385));
     for (path, status, code) in [
         ("/nothing", 404, "not_found"),
         ("/get/", 400, "key_empty"),

@@ -56,7 +56,7 @@ fn limit_aborts_the_whole_script_or_transaction() {
     let env = TestEnv::new();
     let server = env.server(&["--max-value", "1MiB"]);
     let mut client = Redis::connect(server.port).unwrap();
-    let name = "n".repeat(5000);
+    let name = "n".repeat(20_000);
     let value = "v".repeat(2 * MIB);
     for command in [
         format!("SET {name} 1"),

@@ -127,7 +127,7 @@ fn check_binary_keys(node: &Node) {
         connection.send(&encode_command(args)).unwrap();
         connection.read().unwrap()
     };
-    for key in [&every_byte[..], b"*1\r\n$4\r\nPING\r\n", b"\0", b"{}x", &[b'k'; 4096]] {
+    for key in [&every_byte[..], b"*1\r\n$4\r\nPING\r\n", b"\0", b"{}x", &[b'k'; 16 << 10]] {
         assert_eq!(call(&[b"SET", key, &every_byte]), Value::Simple("OK".into()));
         assert_eq!(call(&[b"GET", key]), Value::Bulk(every_byte.clone()));
         node.assert_value(key, &every_byte);

@@ -5,6 +5,7 @@
 mod branches;
 mod flushes;
 mod history;
+mod long_keys;
 mod narrow_reads;
 mod outages;
 mod proxy;

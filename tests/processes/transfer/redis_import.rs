@@ -77,7 +77,7 @@ fn reports_keys_that_cannot_be_imported() {
     let too_long: String = "x".repeat(17 << 20);
     let small: Vec<String> = (0..2000).map(|n| n.to_string()).collect();
     source.pipeline(&["SELECT 2", "SET good 1", "HSET fine a b"]);
-    source.call(&["SET", &too_long[..5000], "long name"]);
+    source.call(&["SET", &too_long[..20_000], "long name"]);
     source.call(&["SADD", "bad-set", "a", &too_long]);
     source.call(&[&["RPUSH".to_owned(), "bad-list".to_owned()], &small[..], &[too_long]].concat());
     let mut target = Redis::connect(cluster.server.port).unwrap();

@@ -95,7 +95,8 @@ fn cursor_resumes_on_another_node_unless_it_is_garbled_or_expired() {
             .request("GET", "/watch", &[("Last-Event-ID", garbled)], None)
             .assert_problem(400, "bad_request");
     }
-    for query in ["prefix=a&key=a", "key=", "since=", "initial=1", &format!("prefix={}", "k".repeat(5000))] {
+    for query in ["prefix=a&key=a", "key=", "since=", "initial=1", &format!("prefix={}", "k".repeat(20_000))]
+    {
         server.get(&format!("/watch?{query}")).assert_status(400);
     }
     server.request("GET", "/watch", &[("Host", "evil.example")], None).assert_problem(403, "forbidden");

@@ -15,6 +15,7 @@
 
 use crate::access::Tenant;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::model::MAX_KEY_LEN;
 use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -28,13 +29,14 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
 const QUOTA_BYTES: usize = 8 << 20;
 /// The quota shrinks, down to the minimum, as the cursors of all tenants approach this size.
 const TOTAL_BYTES: usize = 64 << 20;
-const MIN_QUOTA_BYTES: usize = 64 << 10;
+const MIN_QUOTA_BYTES: usize = 128 << 10;
 /// The approximate memory usage of a cursor, excluding its key.
 const CURSOR_OVERHEAD: usize = 256;
 /// A connection with at most this many unused cursors never loses one to eviction.
 const PROTECTED_CURSORS: usize = 4;
 /// Scripts may use the quota divided by this.
 const SCRIPT_QUOTA_DIVISOR: usize = 4;
+const _: () = assert!(MIN_QUOTA_BYTES / SCRIPT_QUOTA_DIVISOR >= CURSOR_OVERHEAD + MAX_KEY_LEN);
 /// Lua 5.1 and `cjson` print 14 digits of a number.
 const SCRIPT_CURSOR_BITS: u32 = 46;
 

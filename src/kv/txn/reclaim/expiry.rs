@@ -13,6 +13,8 @@ use std::ops::ControlFlow;
 
 /// The number of rows of the expiry index that are read at a time.
 const PAGE_ROWS: usize = 128;
+/// A step ends once it has added this many bytes to the log entry, as a few dozen long keys do.
+const MAX_STEP_BYTES: u64 = 2 << 20;
 
 /// For each database, a position before which the expiry index has no row of a served slot. A database whose cursor lies in
 /// the future needs no scan, and a scan does not step over the tombstones of earlier ones.
@@ -103,7 +105,8 @@ impl Txn<'_> {
                 *allowance -= self.expire_key(database, &cursor, *allowance)?;
                 cursor.push(0);
                 // A hash that has used up the allowance may have further expired fields.
-                if *allowance == 0 || self.is_half_spent() || self.budget.spent_us() >= time_us {
+                let is_large = self.overlay.pending_bytes() >= MAX_STEP_BYTES || self.is_half_spent();
+                if *allowance == 0 || is_large || self.budget.spent_us() >= time_us {
                     break 'pages;
                 }
             }

@@ -2,7 +2,7 @@
 
 use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::access::{Caller, Databases};
-use crate::api::slots::{database_prefix, hash_slot, split_database, stored_key};
+use crate::api::slots::{hash_slot, split_database, stored_key};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::glob::{self, fixed_prefix};
@@ -127,7 +127,6 @@ struct KeyLister<'a> {
     node: &'a Node,
     caller: &'a Caller,
     database: u8,
-    database_prefix: Vec<u8>,
     /// If set, only keys whose type has this name are listed.
     value_type: Option<&'a [u8]>,
     /// If set, only keys in this hash slot are listed.
@@ -139,12 +138,10 @@ struct KeyLister<'a> {
 impl<'a> KeyLister<'a> {
     fn new(session: &'a Session) -> Result<KeyLister<'a>, CommandError> {
         let caller = session.caller()?;
-        let database_prefix = database_prefix(session.database);
         Ok(KeyLister {
             node: &session.node,
             caller,
             database: session.database,
-            database_prefix,
             value_type: None,
             slot: None,
             scope: session.scope(),
@@ -225,7 +222,7 @@ impl<'a> KeyLister<'a> {
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("use a shorter pattern"));
         }
         let prefix = fixed_prefix(pattern);
-        if self.database_prefix.len() + prefix.len() > MAX_KEY_LEN {
+        if prefix.len() > MAX_KEY_LEN {
             return Ok(NamePage { keys: Vec::new(), after: None });
         }
         let page = self.page(prefix, after, limit).await?;

@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 const MIB: usize = 1 << 20;
-const MAX_KEY: usize = 4096;
+const MAX_KEY: usize = 16 << 10;
 const MAX_OPERATIONS: usize = 10_000;
 const MAX_BATCH: usize = 8 * MIB;
 /// The timeout is short, so that the test also exercises client disconnects.

@@ -10,7 +10,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 const MIB: usize = 1 << 20;
-const MAX_KEY: usize = 4096;
+const MAX_KEY: usize = 16 << 10;
 const MAX_KEYS: usize = 32 << 10;
 const MAX_TRANSACTION: usize = 8 * MIB;
 /// Requests are capped at this size to keep the test cheap. It exceeds every size limit except the one for a
