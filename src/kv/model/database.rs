@@ -6,6 +6,8 @@ use serde::{Deserialize, Serialize};
 
 /// See [`DatabaseState::headroom`].
 const MAX_HEADROOM_BYTES: u64 = 1 << 20;
+/// A database may have this many bytes of garbage even if its limit is lower.
+const MIN_GARBAGE_BYTES: u64 = 16 << 20;
 
 /// The replicated state of a database that has a policy. It survives a clear, and migrates with the database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -14,6 +16,9 @@ pub struct DatabaseState {
     /// The bytes by which a lowered limit, a restore, an import or one large write has left the database above its limit.
     /// They do not count against the writers of a cache or the headroom. Cleanup lowers this as the database shrinks.
     pub excess: u64,
+    /// What the database may have of garbage beyond its usual budget. Deleting the keys that were above the limit takes no
+    /// more disk space, so no writer has to wait for that. Cleanup lowers this as the keys and the garbage shrink.
+    pub excess_garbage: u64,
 }
 
 /// What a flush leaves in a group until its keys have been swept away. It never migrates.
@@ -36,6 +41,18 @@ impl DatabaseState {
     pub fn overshoot(&self, count: KeyCount) -> u64 {
         let bytes = if self.policy.evict.is_on() { count.key_bytes() } else { count.bytes };
         u64::try_from(bytes).unwrap_or(0).saturating_sub(self.limit())
+    }
+
+    /// Returns the number of bytes by which the keys, the uploads and the garbage in `count` are above the limit.
+    pub fn overshoot_with_garbage(&self, count: KeyCount) -> u64 {
+        u64::try_from(count.bytes + count.garbage).unwrap_or(0).saturating_sub(self.limit())
+    }
+
+    /// Returns how many bytes of garbage the database may have before its writers wait for cleanup. Flushing a full database
+    /// stays within that.
+    pub fn garbage_budget(&self) -> u64 {
+        let usual = self.limit().saturating_add(self.headroom()).max(MIN_GARBAGE_BYTES);
+        usual.saturating_add(self.excess.max(self.excess_garbage))
     }
 
     /// Returns whether a database with this `count` makes room by evicting keys.

@@ -12,9 +12,6 @@ use crate::error::{Error, ErrorCode, ErrorOutcome};
 use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount, first_slot};
 use crate::store::keys;
 
-/// A database may have this many bytes of garbage even if its limit is lower.
-const MIN_GARBAGE_BYTES: u64 = 16 << 20;
-
 /// What has to be removed from a database for the sake of its writers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Shortage {
@@ -39,6 +36,7 @@ impl Txn<'_> {
         // A client can change the notifications, which must not renew its headroom.
         if (old.max_size, old.evict) != (policy.max_size, policy.evict) {
             state.excess = state.overshoot(count);
+            state.excess_garbage = state.overshoot_with_garbage(count);
         }
         self.update_notify_flags();
         if has_new_owner {
@@ -111,7 +109,7 @@ impl Txn<'_> {
         for (database, change) in changes.iter() {
             let Some(state) = self.limited(database) else { continue };
             let garbage_before = (self.count_of(database) - change).garbage.unsigned_abs();
-            if self.grows && garbage_before > state.limit().max(MIN_GARBAGE_BYTES) && !is_exempt() {
+            if self.grows && garbage_before > state.garbage_budget() && !is_exempt() {
                 shortages.push(Shortage::Garbage(database));
                 return Err(Failure::Throttled);
             }
@@ -190,10 +188,10 @@ impl Txn<'_> {
         Ok(())
     }
 
-    /// Returns whether the deleted values of `database` take more space than its limit. Writers then wait for cleanup.
+    /// Returns whether the deleted values of `database` take more space than their budget. Writers then wait for cleanup.
     pub(super) fn has_too_much_garbage(&mut self, database: u8) -> bool {
         let garbage = self.count_of(database).garbage.unsigned_abs();
-        self.limited(database).is_some_and(|state| garbage > state.limit().max(MIN_GARBAGE_BYTES))
+        self.limited(database).is_some_and(|state| garbage > state.garbage_budget())
     }
 
     /// Returns whether the transaction has written a key of `database` that takes more than `bytes`.

@@ -51,7 +51,10 @@ pub fn is_due(applied: &Published, cursors: &ExpiryCursors, database: u8, now: u
     let count = applied.databases.get(database);
     let must_shrink = applied.control.databases.get(&database).is_some_and(|state| {
         let is_overfull = state.evicts(count) && state.overshoot(count) > 0;
-        is_overfull || state.excess > 0 || state.policy.dropping && count.bytes > 0
+        is_overfull
+            || state.excess > 0
+            || state.excess_garbage > 0
+            || state.policy.dropping && count.bytes > 0
     });
     must_shrink
         || applied.control.floors.contains_key(&database)

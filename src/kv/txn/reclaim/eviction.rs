@@ -207,9 +207,15 @@ impl Txn<'_> {
     /// Keeps writers from taking back what `database` has lost of its excess.
     pub(super) fn lower_excess(&mut self, database: u8) {
         let Some(state) = self.limited(database) else { return };
-        let excess = state.overshoot(self.count_of(database));
-        if excess < state.excess {
-            self.control_mut().databases.insert(database, DatabaseState { excess, ..state });
+        let count = self.count_of(database);
+        // What the keys have lost may still be on the disk as garbage.
+        let lowered = DatabaseState {
+            excess: state.excess.min(state.overshoot(count)),
+            excess_garbage: state.excess_garbage.max(state.excess).min(state.overshoot_with_garbage(count)),
+            ..state
+        };
+        if lowered != state {
+            self.control_mut().databases.insert(database, lowered);
         }
     }
 
