@@ -5,6 +5,8 @@ use super::body::BodyMemory;
 use super::call::Call;
 use super::params::{Namespace, bad_request, check_content_type, parse_ttl};
 use super::{body, observed, respond};
+use crate::access::Caller;
+use crate::api::slots::database_of_slot;
 use crate::api::{BatchBody, BatchOp, BatchReply, JsonBytes, MAX_BATCH_OPERATIONS};
 use crate::clock::timeout;
 use crate::encoding::codec;
@@ -47,6 +49,7 @@ pub(super) async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
             parse(body, database, max_value).map(|batch| (batch.is_check.len() * OPERATION_BYTES, batch))
         })
         .await?;
+    let transaction = confine(transaction, call.caller)?;
     observed::note_body(call.request, &transaction);
     // Once the batch has been written, it is too late to refuse its response.
     let mut response_memory = pools::REPLIES.empty(call.caller.tenant());
@@ -96,6 +99,7 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     if transaction.commands.is_empty() {
         return Ok(respond::json(&limits.item_bytes(), false));
     }
+    let transaction = confine(transaction, call.caller)?;
     observed::note_body(call.request, &transaction);
     // Probes are safe to repeat, and their replies could be too large to remember.
     let id = if transaction.is_read_only() { None } else { id };
@@ -115,6 +119,17 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
             Err(Error::new(ErrorCode::NotFound, "its staging key expired or was deleted"))
         }
     }
+}
+
+/// Keeps a transaction whose keys and databases the client has chosen away from the groups of other databases. Even a refusal
+/// there would take the time of their applications.
+fn confine(mut transaction: Transaction, caller: &Caller) -> Result<Transaction> {
+    let Some(own) = caller.own_database() else { return Ok(transaction) };
+    for slot in transaction.slots() {
+        caller.check_database(Some(database_of_slot(slot)))?;
+    }
+    transaction.database = own;
+    Ok(transaction)
 }
 
 /// Reads a body of up to `limit` bytes and parses it on another thread, because that can take milliseconds. `parse` also
