@@ -160,7 +160,14 @@ impl KeyspaceCommand {
             }
             Self::FlushWhole(databases) => {
                 for database in databases.iter() {
-                    check_whole_database(txn, database, "a flush")?;
+                    match check_whole_database(txn, database, "a flush") {
+                        // The first database has chosen the group, so no redirect can help.
+                        Err(Failure::NotOwner(_)) if database != databases.first() => {
+                            let detail = "a flush in a script or a transaction needs all of its databases in one group";
+                            return Err(cross_slot(detail, [databases.first(), database]).into());
+                        }
+                        checked => checked?,
+                    }
                 }
                 flush(txn, *databases).map(|()| Reply::Ok)
             }
