@@ -1,7 +1,7 @@
 //! Raises the versions of groups, and empties them, for a restore.
 //!
-//! The versions also fence the restores into a cluster that awaits one. Each [`Attempt`] skips [`SKIPPED_VERSIONS`], and writes
-//! only while no more have been skipped. A restore that has hung therefore cannot write into the result of the next one.
+//! The versions also fence the restores into a cluster that awaits one. Each [`Attempt`] skips at least [`SKIPPED_VERSIONS`],
+//! and writes only while no more have been skipped. A restore that has hung therefore cannot write into the result of the next one.
 
 use super::loader::encode;
 use super::lock::persist;
@@ -12,6 +12,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::migration::SKIPPED_VERSIONS;
 use crate::kv::types::restore::{GroupSummary, MAX_RAISED_VERSION, RestoreCommand, check_fence};
+use crate::system::random_u64;
 
 /// Describes the groups that own `slots`, and fails if one is unavailable.
 pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
@@ -34,7 +35,13 @@ pub fn highest_version(client: &Client, slots: &SlotSet) -> Result<u64> {
 /// Makes the owners of `slots` continue far above the `highest` version in a backup, because clients may also have seen the
 /// versions of writes that it lacks.
 pub fn continue_above(client: &Client, slots: &SlotSet, highest: u64) -> Result<()> {
-    raise(client, slots, plausible(highest) + SKIPPED_VERSIONS)
+    raise(client, slots, far_above(plausible(highest))?)
+}
+
+/// Returns the version at which a restore continues. It is random, so that two restores of one backup do not give the same
+/// `ETag` to different values.
+fn far_above(version: u64) -> Result<u64> {
+    Ok(version + SKIPPED_VERSIONS + random_u64()? % SKIPPED_VERSIONS)
 }
 
 /// Keeps a forged archive from using up the versions.
@@ -60,7 +67,7 @@ pub struct Attempt {
 impl Attempt {
     /// Ends all earlier attempts, and continues above the `highest` version in the backup.
     pub fn begin(client: &Client, highest: u64) -> Result<Attempt> {
-        let version = plausible(highest).max(highest_version(client, &SlotSet::all())?) + SKIPPED_VERSIONS;
+        let version = far_above(plausible(highest).max(highest_version(client, &SlotSet::all())?))?;
         raise(client, &SlotSet::all(), version)?;
         Ok(Attempt { fence: version + SKIPPED_VERSIONS })
     }
