@@ -159,12 +159,7 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
                 .iter()
                 .any(|(known, current)| *known == name && current.as_bytes() == value)
         {
-            let advice = if name.starts_with("maxmemory") {
-                "run `catstore database set` with --max-size or --evict"
-            } else {
-                "catstore is configured on the command line"
-            };
-            return Err(format!("ERR CONFIG SET cannot change '{name}'; {advice}").into());
+            return Err(format!("ERR CONFIG SET cannot change '{name}'; {}", counterpart_of(&name)).into());
         }
     }
     if let Some(flags) = notifications {
@@ -180,6 +175,23 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
         setting.apply(&session.node.activity.slow_log);
     }
     Ok(Reply::Ok)
+}
+
+/// Says what takes the place of a setting of Redis.
+fn counterpart_of(setting: &str) -> &'static str {
+    match setting {
+        "maxmemory" => "run `catstore database set` with --max-size",
+        "maxmemory-policy" => "run `catstore database set` with --evict or --no-evict",
+        "busy-reply-threshold" | "lua-time-limit" => {
+            "run `catstore database set` with --max-transaction-time"
+        }
+        "requirepass" => "start the server with --token-file",
+        "bind" => "start the server with --host",
+        "dir" => "start the server with --data",
+        "proto-max-bulk-len" => "start the server with --max-transaction-size",
+        "appendfsync" | "appendonly" | "save" => "every write is synced to disk before it is acknowledged",
+        _ => "catstore has no such setting",
+    }
 }
 
 async fn config(session: &Session, args: &Args<'_>) -> CommandResult {
