@@ -3,6 +3,7 @@
 use super::archive::{self, ArchiveEntry, ArchiveReader, ArchivedDatabases, EntryReader, Origin, read_error};
 use super::restore::{BackupReader, Outline, Sink};
 use super::volume::copy_to_temporary_file;
+use crate::api::slots::split_database;
 use crate::api::{CollectionPage, KeyType};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -144,7 +145,10 @@ fn read_fragments(
         };
         skip(entry, value)?;
         let page = page.filter(|page| page.key_type != KeyType::String).ok_or_else(|| {
-            archive::corrupt_archive(&format!("part of {} is malformed", text::escape(&entry.key)))
+            archive::corrupt_archive(&format!(
+                "part of {} is malformed",
+                text::escape(split_database(&entry.key).1)
+            ))
         })?;
         return visit(page.key_type, Fragment::items(page.items));
     }

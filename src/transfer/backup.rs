@@ -9,7 +9,7 @@ use super::groups::highest_version;
 use super::gzip;
 use super::volume::{FREE_MARGIN, free_bytes, reserve_of_workers};
 use crate::access::Databases;
-use crate::api::slots::{DATABASE_COUNT, database_slots, slot};
+use crate::api::slots::{DATABASE_COUNT, database_slots, slot, split_database};
 use crate::api::{BackupView, CollectionPage, SlotSet};
 use crate::backoff::Backoff;
 use crate::client::Client;
@@ -546,8 +546,10 @@ impl ValueCheck {
             if length != fragment.length
                 || fragment.checksum.is_some_and(|checksum| checksum != crc.finalize())
             {
-                let detail =
-                    format!("the value of {} is incomplete or corrupt", text::escape(&fragment.info.key));
+                let detail = format!(
+                    "the value of {} is incomplete or corrupt",
+                    text::escape(split_database(&fragment.info.key).1)
+                );
                 return Err(Error::new(ErrorCode::Corrupt, detail).hint("run `catstore verify`"));
             }
         }

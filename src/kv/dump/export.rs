@@ -204,8 +204,11 @@ pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Expor
                 }
                 if !is_done {
                     let (fragment, is_last) =
-                        read_fragment(snapshot, key, (row, stored), &mut meta, &mut within)
-                            .map_err(|error| error.context(&format!("cannot back up {}", printable(key))))?;
+                        read_fragment(snapshot, key, (row, stored), &mut meta, &mut within).map_err(
+                            |error| {
+                                error.context(&format!("cannot back up {}", printable(split_database(key).1)))
+                            },
+                        )?;
                     bytes += key.len() + fragment.size();
                     export.fragments.push(describe(key, &meta, fragment, is_last));
                     is_done = is_last;

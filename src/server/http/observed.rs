@@ -3,6 +3,7 @@
 use super::endpoint::Endpoint;
 use crate::access::Caller;
 use crate::activity::{Audience, Commands, Summary, shorten};
+use crate::api::slots::split_database;
 use crate::api::{Cause, Sender};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode};
@@ -44,10 +45,12 @@ impl Commands for Observed<'_> {
             Some(key) if endpoint.template.contains("{key}") => percent::decode(key.as_bytes()).ok(),
             _ => None,
         };
-        let subject = name.clone().or_else(|| query.bytes("prefix"));
+        // The Rust client sends keys in their stored form.
+        let stored = name.clone().or_else(|| query.bytes("prefix")).map(|subject| database.stored(subject));
+        let subject = stored.as_deref().map(split_database);
         let arguments = [request.method().as_str().as_bytes(), endpoint.template.as_bytes()]
             .into_iter()
-            .chain(subject.as_deref());
+            .chain(subject.map(|(_, name)| name));
         let audience = match request.extensions().get() {
             Some(BodyKey(key)) => Audience::new(caller, Some(&key[..])),
             None => Audience::new(caller, name.map(|name| database.stored(name)).as_deref()),
@@ -61,7 +64,7 @@ impl Commands for Observed<'_> {
                 token: connection.token_name().as_deref().unwrap_or_default().to_owned(),
             },
             command: format!("http {}", endpoint.label),
-            database: database.0,
+            database: subject.map_or(database.0, |(database, _)| database),
             arguments: shorten(arguments.clone(), arguments.count()),
         }
     }

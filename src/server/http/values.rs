@@ -153,7 +153,7 @@ fn inline_body(value: Bytes, range: Range<u64>) -> BoxBody {
 /// reported as an error. A later failure closes the connection.
 async fn chunked_body(call: &Call<'_>, key: &Key, value: ChunkedValue, range: Range<u64>) -> Result<BoxBody> {
     let length = range.end - range.start;
-    let mut chunks = Download::new(&call.node.router.reader, call.caller, value, range, key);
+    let mut chunks = Download::new(&call.node.router.reader, call.caller, value, range, key.name());
     let first = stream::iter(chunks.next().await?.map(Ok));
     let rest = stream::try_unfold(chunks, async |mut chunks| match chunks.next().await {
         Ok(slice) => Ok(slice.map(|slice| (slice, chunks))),
