@@ -28,7 +28,7 @@ pub use exit::main;
 use crate::error::{Error, ErrorCode};
 use crate::kv;
 use admin::{activity, database, maintenance, rebalance, settings, status, token, verify};
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, uploads, usage, watch};
 use run::{bench, demo, nodes};
@@ -173,6 +173,9 @@ pub enum CliCommand {
         #[arg(value_name = "SHELL")]
         shell: clap_complete::Shell,
     },
+    /// Print the version, as --version does
+    #[command(hide = true)]
+    Version,
     /// Generate man pages
     #[command(hide = true)]
     Manual {
@@ -200,7 +203,7 @@ impl Cli {
             Err(error) if help::is_requested(&error) => {
                 Cli::from_arg_matches(&help::command().try_get_matches()?)
             }
-            Err(error) => Err(suggest_master_option(error)),
+            Err(error) => Err(help::tips::improve(error)),
         }
     }
 
@@ -244,6 +247,7 @@ impl Cli {
             CliCommand::Bench(args) => args.run(),
             CliCommand::Demo(args) => args.run(),
             CliCommand::Token(args) => args.run(),
+            CliCommand::Version => output::write(Cli::command().render_version().as_bytes()),
             CliCommand::Manual { dir } => help::write_man_pages(&dir).map_err(get::write_error(&dir)),
             CliCommand::ScriptCompiler => kv::run_compiler()
                 .map_err(|error| Error::new(ErrorCode::Io, "cannot run the script compiler").cause(error)),
@@ -305,29 +309,6 @@ fn reject_late_verb(matches: &clap::ArgMatches) -> Result<(), clap::Error> {
     Err(cli.error(ErrorKind::InvalidSubcommand, message))
 }
 
-/// If `error` reports an option that other tools use to select a server, adds a tip about `--master`.
-fn suggest_master_option(mut error: clap::Error) -> clap::Error {
-    const SERVER_OPTIONS: [&str; 7] =
-        ["--address", "--endpoints", "--host", "--port", "--server", "--url", "-p"];
-    let is_server_option = matches!(
-        error.get(ContextKind::InvalidArg),
-        Some(ContextValue::String(option)) if SERVER_OPTIONS.contains(&option.as_str())
-    );
-    let subcommand =
-        std::env::args_os().nth(1).and_then(|name| Cli::command().find_subcommand(name).cloned());
-    // Nodes also have `--master`, but there it does not select the address to listen on.
-    let is_client = subcommand.is_some_and(|command| {
-        !["master", "worker"].contains(&command.get_name())
-            && command.get_arguments().any(|arg| arg.get_long() == Some("master"))
-    });
-    if error.kind() == ErrorKind::UnknownArgument && is_server_option && is_client {
-        let tip = "to select a node, use '--master HOST:PORT'";
-        error.remove(ContextKind::SuggestedArg);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-    error
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -341,7 +322,7 @@ mod tests {
     fn every_node_option_has_an_environment_variable() {
         let cli = Cli::command();
         for role in ["master", "worker"] {
-            for arg in cli.find_subcommand(role).unwrap().get_arguments() {
+            for arg in cli.find_subcommand(role).unwrap().get_arguments().filter(|arg| !arg.is_hide_set()) {
                 let expected = format!("CATSTORE_{}", arg.get_id().as_str().to_uppercase());
                 assert_eq!(arg.get_env(), Some(expected.as_ref()), "{role}");
             }

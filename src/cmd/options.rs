@@ -72,6 +72,9 @@ pub struct DatabaseArgs {
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Node options")]
 pub struct NodeArgs {
+    /// The same as PORT, in the spelling of redis-server
+    #[arg(long = "port", short = 'p', value_name = "PORT", hide = true)]
+    pub port_option: Option<u16>,
     /// Address to listen on [default: 127.0.0.1, or 0.0.0.0 for a server with peers on other machines]
     #[arg(long, value_name = "HOST", env = "CATSTORE_HOST")]
     pub host: Option<String>,
@@ -322,6 +325,24 @@ fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
 }
 
 impl NodeArgs {
+    /// Warns if `data` is a new default directory, and this `role` has run on another port. Its keys would seem to be gone.
+    pub fn warn_of_other_stores(&self, role: &str, data: &Path) {
+        let is_default = self.data.as_ref().is_none_or(|path| path.as_os_str().is_empty());
+        if !is_default || data.exists() {
+            return;
+        }
+        let Some(Ok(siblings)) = data.parent().map(std::fs::read_dir) else { return };
+        let has_role =
+            |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&format!("{role}-"));
+        if let Some(other) = siblings.flatten().filter(has_role).map(|entry| entry.path()).min() {
+            log::warn!(
+                "creating a new, empty store in {}, because each port has its own directory; to use the earlier store, add --data {}",
+                data.display(),
+                other.display()
+            );
+        }
+    }
+
     /// Builds the options of a node that has no role yet. `role` and `port` determine the default data directory.
     pub fn node_options(&self, role: &str, port: u16) -> Result<NodeOptions> {
         if self.cluster_id.is_some() && self.cluster_id == self.from_cluster {

@@ -47,7 +47,7 @@ impl ClearArgs {
         let client = self.client.connect_patiently()?;
         if !self.yes {
             let scope = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
-            output::confirm("clear", &format!("Delete every key in {scope}?"))?;
+            output::confirm("clear", &format!("Delete every key of every database in {scope}?"))?;
         }
         let mut cleared = BTreeSet::new();
         self.clear(&client, &mut cleared).map_err(|error| {

@@ -1,5 +1,7 @@
 //! What the help and the man pages add to the definitions of the arguments: groups of subcommands, and examples.
 
+pub mod tips;
+
 use super::Cli;
 use clap::error::ErrorKind;
 use clap::{Command, CommandFactory};

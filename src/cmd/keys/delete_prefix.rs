@@ -15,6 +15,9 @@ pub fn dry_run(client: &ClientArgs, database: &DatabaseArgs, prefix: &OsStr) -> 
         output::write((text::escape(&listed?.key.0) + "\n").as_bytes())?;
         count += 1;
     }
+    if count == 0 {
+        super::hint_at_pattern(prefix);
+    }
     output::eprint_if_terminal(format!("{} would be deleted", text::pluralize(count, "key")));
     Ok(())
 }
@@ -35,6 +38,9 @@ pub fn delete(
         output::confirm("delete --prefix", &question)?;
     }
     let count = client.delete_prefix(prefix)?;
+    if count == 0 {
+        super::hint_at_pattern(prefix);
+    }
     output::write(format!("deleted {}\n", text::pluralize(count, "key")).as_bytes())
 }
 

@@ -46,6 +46,10 @@ impl Args {
         if let Some(key) = &self.after {
             keys = keys.after(arg_bytes(key));
         }
+        let mut keys = keys.peekable();
+        if self.after.is_none() && keys.peek().is_none() {
+            super::hint_at_pattern(arg_bytes(&self.prefix));
+        }
         let mut remaining = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         if self.json {
             return write_json(&mut keys, remaining);

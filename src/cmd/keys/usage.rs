@@ -45,6 +45,9 @@ impl Args {
         let pattern = self.pattern.map(|pattern| arg_bytes(&pattern).to_vec());
         let options = UsageOptions { pattern, key_type: self.key_type, limit: self.limit };
         let usage = client.usage(arg_bytes(&self.prefix), &options)?;
+        if usage.keys == 0 {
+            super::hint_at_pattern(arg_bytes(&self.prefix));
+        }
 
         // Uploads are no keys yet, so they belong only to the sum of the whole database.
         let is_filtered = !self.prefix.is_empty() || options.pattern.is_some() || options.key_type.is_some();

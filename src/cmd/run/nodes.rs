@@ -101,8 +101,8 @@ pub struct MasterArgs {
 #[derive(Debug, clap::Args)]
 pub struct WorkerArgs {
     /// Port to listen on; 0 selects a free port
-    #[arg(value_name = "PORT", env = "CATSTORE_PORT")]
-    port: u16,
+    #[arg(value_name = "PORT", env = "CATSTORE_PORT", required_unless_present = "port_option")]
+    port: Option<u16>,
     /// Comma-separated master addresses [default: $MASTER, or 127.0.0.1:3000]
     #[arg(
         long,
@@ -242,11 +242,15 @@ impl ServerArgs {
     }
 
     fn options(mut self) -> Result<NodeOptions> {
-        let peers = parse_peers(&self.peers, self.port)?;
+        let port = self.node.port_option.unwrap_or(self.port);
+        let peers = parse_peers(&self.peers, port)?;
         if peers.iter().any(|peer| !is_local(peer)) {
             self.node.host.get_or_insert_with(|| "0.0.0.0".to_owned());
         }
-        let mut node = self.node.node_options("server", self.port)?;
+        let mut node = self.node.node_options("server", port)?;
+        if peers.is_empty() {
+            self.node.warn_of_other_stores("server", &node.data);
+        }
         node.server_group = Some(self.group);
         node.allow_hosts.extend(peers.iter().cloned());
         node.peers = peers;
@@ -331,7 +335,10 @@ impl StoreArgs {
 impl MasterArgs {
     /// Runs the master until a signal stops it.
     pub fn run(self) -> Result<()> {
-        let mut node = self.node.node_options("master", self.port)?;
+        let mut node = self.node.node_options("master", self.node.port_option.unwrap_or(self.port))?;
+        if self.join.is_empty() && self.master.is_empty() && self.recover.is_empty() {
+            self.node.warn_of_other_stores("master", &node.data);
+        }
         node.peers = self.join;
         let for_recovery = node.clone();
         let master = self.settings.add_master(&mut node);
@@ -388,7 +395,9 @@ impl WorkerArgs {
         if masters.is_empty() {
             masters.extend(legacy_master.iter().flat_map(|list| list.split(',')).map(str::to_owned));
         }
-        let mut node = self.node.node_options("worker", self.port)?;
+        // Clap requires one of the two.
+        let port = self.node.port_option.or(self.port).unwrap_or_default();
+        let mut node = self.node.node_options("worker", port)?;
         node.peers =
             masters_or_default(&masters).iter().map(|text| parse_address(text)).collect::<Result<_>>()?;
         let worker = self.store.add_worker(&mut node)?;
