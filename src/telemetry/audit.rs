@@ -52,3 +52,20 @@ pub fn merge(mut events: Vec<Event>) -> Vec<Event> {
     });
     events
 }
+
+/// Returns `action` with the fields of `options` that are set, as in `drain: index 3`.
+pub fn describe_action(action: &str, options: &impl serde::Serialize) -> String {
+    let mut details = Vec::new();
+    for (name, value) in serde_json::json!(options).as_object().into_iter().flatten() {
+        // Only what is not a dry run gets a line.
+        if !value.is_null() && name != "dry_run" {
+            details.push(format!("{} {value}", name.replace('_', " ")));
+        }
+    }
+    with_details(action, &details)
+}
+
+/// Returns `action`, followed by its `details` if there are any.
+pub fn with_details(action: &str, details: &[String]) -> String {
+    if details.is_empty() { action.to_owned() } else { format!("{action}: {}", details.join(", ")) }
+}

@@ -4,17 +4,17 @@ use super::body;
 use super::call::Call;
 use super::endpoint::AdminOperation;
 use super::params::{bad_request, number};
-use super::{respond, ui};
+use super::respond;
 use crate::api::ClusterSettings;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, metrics};
 use crate::server::admission::OpenConnection;
 use crate::server::auth::describe_client;
+use crate::telemetry::audit::describe_action;
 use actix_web::HttpResponse;
-use actix_web::http::header::{ACCEPT, HeaderName};
+use actix_web::http::header::HeaderName;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 
 /// `Catstore-Node`: the address of the node that a request targets. A client that cannot reach that node, for
 /// example behind a mapped port, sends the request to another node, which relays it.
@@ -69,17 +69,17 @@ fn describe_change(request: &AdminRequest) -> Option<String> {
         AdminRequest::Close { index: Some(index) } => Some(format!("close worker {index}")),
         AdminRequest::Close { index: None } => Some("close a master".to_owned()),
         AdminRequest::Promote(options) => {
-            options.accept_data_loss.then(|| format!("promote {}", json!(options)))
+            options.accept_data_loss.then(|| describe_action("promote", options))
         }
         AdminRequest::Recover(options) => (!options.dry_run).then(|| "recover the masters".to_owned()),
         AdminRequest::Settings(change) => {
-            (*change != ClusterSettings::default()).then(|| format!("change the settings {}", json!(change)))
+            (*change != ClusterSettings::default()).then(|| describe_action("change the settings", change))
         }
         // The CLI follows the progress with dry runs.
         AdminRequest::Rebalance(options) if options.dry_run => None,
         AdminRequest::Drain(options) if options.dry_run => None,
-        AdminRequest::Rebalance(options) => Some(format!("rebalance {}", json!(options))),
-        AdminRequest::Drain(options) => Some(format!("drain {}", json!(options))),
+        AdminRequest::Rebalance(options) => Some(describe_action("rebalance", options)),
+        AdminRequest::Drain(options) => Some(describe_action("drain", options)),
         AdminRequest::BeginBackup { group, .. } => Some(format!("back up group {group}")),
         AdminRequest::FinishRestore => Some("open the restored cluster to applications".to_owned()),
         AdminRequest::Archive(_)
@@ -122,14 +122,6 @@ async fn send(call: &Call<'_>, request: AdminRequest) -> Result<HttpResponse> {
         }
         AdminResponse::NoContent => HttpResponse::NoContent().finish(),
     })
-}
-
-/// Handles `GET /`. Serves the web page to browsers and the routing table to other clients.
-pub async fn page(call: Call<'_>) -> Result<HttpResponse> {
-    if memchr::memmem::find(call.header(ACCEPT).unwrap_or_default(), b"text/html").is_none() {
-        return send(&call, AdminRequest::Cluster).await;
-    }
-    ui::file("index.html")
 }
 
 /// Handles `GET /health`. Reports whether the node can serve requests and accept new clients, and if not, why.

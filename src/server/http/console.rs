@@ -137,6 +137,8 @@ pub async fn session(call: Call<'_>) -> HttpResponse {
     let caller = call.caller;
     let counts =
         call.node.router.count(caller, None, &Scope::Cluster, Options::new(COUNT_TIMEOUT)).await.ok();
+    let is_archived =
+        counts.is_some() && call.node.router.restore_point(caller, caller.own_database()).await.is_some();
     let view = call.node.view();
     let mut databases = Vec::new();
     for number in 0..DATABASE_COUNT {
@@ -147,7 +149,10 @@ pub async fn session(call: Call<'_>) -> HttpResponse {
             databases.push(json!({ "db": number, "name": name, "keys": keys }));
         }
     }
-    respond::json(&json!({ "role": caller.role.as_str(), "databases": databases }), false)
+    respond::json(
+        &json!({ "role": caller.role.as_str(), "databases": databases, "is_archived": is_archived }),
+        false,
+    )
 }
 
 /// `GET /slowlog`

@@ -12,11 +12,12 @@ use crate::encoding::{percent, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{AdminRequest, AdminResponse, DatabaseRequest, FIRST_TOKEN_NAME, address};
 use crate::server::auth;
+use crate::telemetry::audit;
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
 use actix_web::http::header::HOST;
 use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::Value;
 
 /// This is enough for the settings and the tokens of all databases.
 const MAX_BODY_BYTES: usize = 512 << 10;
@@ -47,7 +48,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             check_database_name(&new.name)?;
             let is_sub_database = split_sub_database(&new.name).is_some();
             let secret = new.secret.get_or_insert(TokenSecret::random()?).clone();
-            let what = format!("create database {}", json!(new.change()));
+            let what = describe_change("create", &new.name, &new.change());
             let progress: DatabaseProgress =
                 call.audited(what, send(&call, DatabaseRequest::Create(new))).await?;
             if is_sub_database {
@@ -58,13 +59,13 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         DatabaseOperation::Apply => {
             check_database_name(&database)?;
             let declaration: DatabaseDeclaration = read_json(&mut call).await?;
-            let mut what = format!("apply database {}", json!(declaration.change(&database)));
+            let mut what = describe_change("apply", &database, &declaration.change(&database));
             match declaration.tokens.as_ref().map(Vec::len) {
                 None => {}
                 Some(0) => {
                     return Err(bad_request("the list of tokens is empty").hint("omit it to change no token"));
                 }
-                Some(count) => what += &format!(" with {}", text::pluralize(count as u64, "token")),
+                Some(count) => what += &format!(", {}", text::pluralize(count as u64, "token")),
             }
             let progress: DatabaseProgress =
                 call.audited(what, send(&call, DatabaseRequest::Apply(database, declaration))).await?;
@@ -73,7 +74,7 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
         DatabaseOperation::Set => {
             let change: DatabaseChange = read_json(&mut call).await?;
             change.name.as_deref().map(check_name).transpose()?;
-            let what = format!("set database {} {}", label(&call, &database), json!(change));
+            let what = describe_change("set", &label(&call, &database), &change);
             let progress: DatabaseProgress =
                 call.audited(what, send(&call, DatabaseRequest::Set(database, change))).await?;
             Ok(report(&progress, progress.pending_groups.is_empty() && !progress.is_moving))
@@ -121,6 +122,43 @@ pub async fn execute(mut call: Call<'_>, operation: DatabaseOperation) -> Result
             Ok(respond::json(&call.audited(what, send::<Value>(&call, request)).await?, false))
         }
     }
+}
+
+/// Returns an audit line such as `create database shop: max size 10.00 GiB, policy allkeys-lru`.
+fn describe_change(verb: &str, database: &str, change: &DatabaseChange) -> String {
+    let or_none = |value: Option<String>| value.unwrap_or_else(|| "none".to_owned());
+    let DatabaseChange {
+        name,
+        max_size,
+        evict,
+        max_transaction_ms,
+        pinned_to,
+        layout,
+        temporary_pin: _,
+        if_revision: _,
+    } = change;
+    let mut parts = Vec::new();
+    if let Some(name) = name
+        && name != database
+    {
+        parts.push(format!("name {name}"));
+    }
+    if let Some(limit) = max_size {
+        parts.push(format!("max size {}", or_none(limit.map(text::format_bytes))));
+    }
+    if let Some(evict) = evict {
+        parts.push(format!("policy {}", evict.as_str()));
+    }
+    if let Some(limit) = max_transaction_ms {
+        parts.push(format!("max transaction time {}", or_none(limit.map(|ms| format!("{ms} ms")))));
+    }
+    if let Some(group) = pinned_to {
+        parts.push(format!("group {}", or_none(group.map(|group| group.to_string()))));
+    }
+    if let Some(layout) = layout {
+        parts.push(format!("layout {layout:?}").to_lowercase());
+    }
+    audit::with_details(&format!("{verb} database {database}"), &parts)
 }
 
 /// Returns the name of a database for an audit line, even if the request has its number.

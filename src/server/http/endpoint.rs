@@ -36,7 +36,6 @@ pub enum Operation {
     Events,
     Clients,
     Sizes,
-    Page,
     UiFile,
     Live,
     Ready,
@@ -147,13 +146,13 @@ const OBJECT: (Shape, Shape) = (Empty, Json("Object"));
 /// All endpoints.
 pub static ENDPOINTS: &[Endpoint] = &[
     // This matches `/`, because every path may have a trailing slash.
-    on("GET HEAD", "", &[], Inspect, "page", Op::Page).doc(
+    on("GET HEAD", "", &[], Inspect, "page", Op::Admin(AdminOperation::Cluster)).doc(
         "Get the web page (for browsers) or the routing table (for other clients)",
         &[200],
         (Empty, Any),
     ),
     on("GET HEAD", "/ui/{file}", &[], Inspect, "page", Op::UiFile).doc(
-        "Get a file of the web page",
+        "Get a file of the web page; needs no token",
         &[200, 404],
         (Empty, Any),
     ),
@@ -479,13 +478,13 @@ pub fn find<'a>(method: &str, path: &'a str) -> Result<(&'static Endpoint, &'a s
         .hint(format!("available paths: {}", paths.join(" "))))
 }
 
-/// Returns the endpoint for a request, if that endpoint does not require a token.
-pub fn find_public(method: &str, path: &str) -> Option<&'static Endpoint> {
+/// Like [`find`], if the endpoint does not require a token.
+pub fn find_public<'a>(method: &str, path: &'a str) -> Option<(&'static Endpoint, &'a str)> {
     // Avoids searching the table for all other requests.
-    if !path.starts_with("/livez") && !path.starts_with("/readyz") {
+    if !path.starts_with("/livez") && !path.starts_with("/readyz") && !path.starts_with("/ui/") {
         return None;
     }
-    find(method, path).ok().map(|(endpoint, _)| endpoint).filter(|endpoint| endpoint.is_public())
+    find(method, path).ok().filter(|(endpoint, _)| endpoint.is_public())
 }
 
 /// Returns the value of the `Allow` header for `path`.
@@ -508,7 +507,7 @@ impl Endpoint {
     /// Returns `true` if the endpoint can be called without a token. Such an endpoint reveals nothing sensitive and
     /// is never relayed to another node.
     pub fn is_public(&self) -> bool {
-        matches!(self.operation, Op::Live | Op::Ready)
+        matches!(self.operation, Op::Live | Op::Ready | Op::UiFile)
     }
 
     /// Returns `true` if the endpoint returns the value of one key. With a `Bearer` token, any browser may ask for that, so

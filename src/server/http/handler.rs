@@ -23,7 +23,8 @@ use crate::server::socket::{ReadAhead, Socket};
 use crate::telemetry::latency::micros;
 use actix_web::dev::{Extensions, Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{
-    ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,
+    ACCEPT, ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,
+    WWW_AUTHENTICATE,
 };
 use actix_web::http::{ConnectionType, Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
@@ -36,6 +37,8 @@ use std::time::{Duration, Instant};
 const CLUSTER: HeaderName = HeaderName::from_static("catstore-cluster");
 /// `Catstore-Epoch`: the epoch of this node's routes, returned if the request specifies a cluster ID.
 const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
+/// `Catstore-Console`: marks a request of the console, for which the browser must not open its own dialog for a password.
+const CONSOLE: HeaderName = HeaderName::from_static("catstore-console");
 
 /// After a request that takes longer than this, the task yields to the other connections on its thread.
 const YIELD_AFTER: Duration = Duration::from_micros(100);
@@ -146,6 +149,9 @@ impl Handler {
 
         // Add the common headers. The epoch tells a client whether its routes are out of date.
         respond::add_security_headers(&mut response, endpoint.is_cacheable(), is_embeddable);
+        if response.status() == StatusCode::UNAUTHORIZED && request.headers().contains_key(CONSOLE) {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
         let is_authenticated = !endpoint.is_public() && response.status() != StatusCode::UNAUTHORIZED;
         if is_authenticated
             && request.headers().contains_key(CLUSTER)
@@ -185,9 +191,12 @@ impl Handler {
         let method = request.method();
         let uri = request.uri();
         let headers = request.headers();
-        if let Some(endpoint) = endpoint::find_public(method.as_str(), uri.path()) {
+        // The console asks for the token itself.
+        let public_path =
+            if uri.path() == "/" && accepts_html(request) { "/ui/index.html" } else { uri.path() };
+        if let Some((endpoint, rest)) = endpoint::find_public(method.as_str(), public_path) {
             // Public endpoints do not use the caller.
-            return Ok(Authorized { endpoint, rest: "", caller: Caller::admin(), is_embeddable: false });
+            return Ok(Authorized { endpoint, rest, caller: Caller::admin(), is_embeddable: false });
         }
 
         // Identify the caller. Monitoring must work even when no client permit is left.
@@ -319,7 +328,6 @@ impl Handler {
             Operation::Clients => Box::pin(console::report(call, ReportKind::Clients)).await,
             Operation::Sizes => Box::pin(console::sizes(call)).await,
             Operation::UiFile => super::ui::file(call.rest),
-            Operation::Page => Box::pin(admin::page(call)).await,
             Operation::Live => Ok(admin::live()),
             Operation::Ready => admin::ready(call, connection),
             Operation::Health => Box::pin(admin::health(call, connection)).await,
@@ -329,6 +337,10 @@ impl Handler {
             Operation::OtherMethod => Ok(other_method(request)),
         }
     }
+}
+
+fn accepts_html(request: &HttpRequest) -> bool {
+    memchr::memmem::find(header(request, ACCEPT).unwrap_or_default(), b"text/html").is_some()
 }
 
 /// Returns the authority of an absolute request target, or else the `Host`.

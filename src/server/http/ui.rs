@@ -29,6 +29,7 @@ const FILES: &[(&str, &str)] = embed![
     "main.js",
     "poll.js",
     "session.js",
+    "signin.js",
     "slowlog.js",
     "string.js",
     "style.css",

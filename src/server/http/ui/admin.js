@@ -1,9 +1,11 @@
-// The dialogs with which an admin creates a database, changes its limit and manages its tokens. They ask what the CLI asks.
+// The dialogs with which an admin creates and drops a database, changes its limit and manages its tokens. They ask what the
+// CLI asks.
 
 import {requestJson, sendJson} from './api.js';
-import {button, html, muted, setChildren, showMessage} from './dom.js';
+import {button, copyButton, html, muted, setChildren, showMessage} from './dom.js';
 import {formatSize, formatTime, plural} from './format.js';
 import {choiceField, showDialog, textField} from './forms.js';
+import {describeUndo} from './session.js';
 import {Table} from './table.js';
 
 const AT_THE_LIMIT = {
@@ -70,6 +72,7 @@ function showIssued(reply) {
   const url = textField('URL', reply.url, {readOnly: true, onfocus: event => event.target.select()});
   showWindow(`URL for ${reply.name ?? reply.number}`,
     html('p', {}, `This URL contains the token ${reply.token_name}, which is not shown again.`), url.element,
+    html('div', {}, copyButton(url.element.querySelector('input'))),
     ...warnings.filter(Boolean).map(warning => muted(warning)));
 }
 
@@ -96,8 +99,35 @@ function describeRisk(database, limit, evict) {
       : `${at}, any key may be deleted, even one without a TTL`,
     'volatile-lru': excess ? `${excess} of keys with a TTL will be deleted now` : `${at}, any key with a TTL may be deleted`,
   }[evict];
+  return `${describeContents(database)} ${consequence}. Continue?`;
+}
+
+function describeContents(database) {
   const contents = database.bytes === null ? 'an unknown size' : `${plural(database.keys, 'key')} of ${formatSize(database.bytes)}`;
-  return `Database ${nameOf(database)} has ${contents}. ${consequence}. Continue?`;
+  return `Database ${nameOf(database)} has ${contents}.`;
+}
+
+/** The revision keeps a late request from dropping a newer database with the same number. */
+export async function showDropDialog(number, onChange) {
+  const {databases} = await requestJson('/databases');
+  const database = databases.find(other => other.number === number);
+  if (!database) throw new Error('this database no longer exists');
+  const name = nameOf(database), {revision, parent} = database.settings.policy;
+  const family = [database, ...databases.filter(other => other.settings.name?.startsWith(`${name}/`))];
+  const undo = await describeUndo('"catstore history" prints the command that restores the keys');
+  const warning = html('div', {className: 'stack'},
+    ...family.map(part => html('p', {}, describeContents(part))),
+    html('p', {}, `Every key is deleted${parent ? '' : ', and the tokens are revoked'}. ${undo}`));
+  showDialog({
+    title: `Drop ${name}`, action: 'Drop',
+    fields: [{element: warning, read: () => null}, textField('Type its name to confirm', '', {required: true})],
+    async submit(_, typed) {
+      if (typed !== name) throw new Error(`the name is ${name}; nothing was changed`);
+      const reply = await requestJson(`/databases/${number}?revision=${revision}`, {method: 'DELETE'});
+      showMessage(describeProgress(`Dropped ${name}.`, reply));
+      onChange();
+    },
+  });
 }
 
 export async function showLimitDialog(number, onChange) {

@@ -6,12 +6,20 @@ const REQUEST_TIMEOUT_MS = 15000;
 export const NODE_TIMEOUT_MS = 3000;
 export const TRANSFER_TIMEOUT_MS = 3600000;
 
+/** The token with which the user has signed in, or null. */
+export const storedToken = {
+  get: () => sessionStorage.getItem('token'),
+  set: token => token ? sessionStorage.setItem('token', token) : sessionStorage.removeItem('token'),
+};
+
 /**
- * Sends a request, which is forwarded to `node` if that is set.
+ * Sends a request, which is forwarded to `node` if that is set. Fires `unauthorized` on the window if the user must sign in.
  * Throws on a non-2xx response, with the server's error code in `error.code`.
  */
-export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS, ...options} = {}) {
+export async function request(path, {node, signal, token = storedToken.get(), timeout = REQUEST_TIMEOUT_MS, ...options} = {}) {
   const headers = new Headers(options.headers);
+  headers.set('Catstore-Console', '1');
+  if (token) headers.set('Authorization', `Bearer ${token}`);
   if (node) headers.set('Catstore-Node', node);
   const signals = [AbortSignal.timeout(timeout), signal].filter(Boolean);
   // A relative URL would inherit any credentials in the page's address, which `fetch` rejects.
@@ -22,6 +30,7 @@ export async function request(path, {node, signal, timeout = REQUEST_TIMEOUT_MS,
     throw new Error(`the node did not reply${mayWrite ? '; the request may or may not have taken effect' : ''}`);
   });
   if (response.ok) return response;
+  if (response.status === 401 && !node && token === storedToken.get()) dispatchEvent(new Event('unauthorized'));
   const problem = await response.json().catch(() => ({})), code = response.headers.get('Catstore-Error');
   const detail = problem.detail ?? code?.replaceAll('_', ' ') ?? `the node returned HTTP ${response.status}`;
   throw Object.assign(new Error([detail, problem.hint].filter(Boolean).join('; ')), {code});

@@ -37,5 +37,7 @@ export const clientCell = ({name, address, protocol, token}) => [
   muted([token, name && address, protocol === 'http' && 'HTTP'].filter(Boolean).join(', ')),
 ];
 
-export const keyLink = ({db, key}) =>
-  html('a', {href: `#keys?${new URLSearchParams({db, key: escapeBytes(key)})}`}, html('code', {}, label(key)));
+/** Returns the address of a key's page. `db` is the name or the number of its database. */
+export const keyHash = ({db, key}) => `#keys?${new URLSearchParams({db, key: escapeBytes(key)})}`;
+
+export const keyLink = target => html('a', {href: keyHash(target)}, html('code', {}, label(target.key)));

@@ -164,7 +164,7 @@ function groupCard(status, group) {
     return html('p', {className: 'muted'},
       `Migrating ${migration.subject} to group ${migration.to}: ${percent}%`, progressBar(percent));
   });
-  const usage = group.keys == null ? '' : `${plural(group.keys, 'key')}, ${formatSize(group.bytes)}`;
+  const usage = group.keys == null ? '' : `${plural(group.keys, 'key')}, ${formatSize(group.bytes)} stored`;
   const name = group.name && group.name !== 'default' ? ` (${group.name})` : '';
   return html('article', {className: 'card'},
     html('div', {className: 'card-header'},
@@ -218,7 +218,7 @@ function renderCluster(status) {
   const owners = status.groups.filter(group => group.slots || group.databases);
   const total = field => owners.reduce((sum, group) => sum + group[field], 0);
   const usage = owners.every(group => group.keys != null)
-    ? `${plural(total('keys'), 'key')}, ${formatSize(total('bytes'))}` : 'number of keys unknown';
+    ? plural(total('keys'), 'key') : 'number of keys unknown';
   const [className, health] = describeHealth(status, workers, owners, noun);
   const size = `${plural(workers.length, noun)} in ${plural(status.groups.length, 'group')}${refusal ? '' : `, ${usage}`}. `;
   const troubled = owners.filter(group => ['unavailable', 'degraded'].includes(group.state));

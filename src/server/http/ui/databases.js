@@ -1,6 +1,6 @@
 // The databases: their sizes and limits, now and in the last hour.
 
-import {nameOf, showCreateDialog, showLimitDialog, showTokens} from './admin.js';
+import {nameOf, showCreateDialog, showDropDialog, showLimitDialog, showTokens} from './admin.js';
 import {requestJson} from './api.js';
 import {COLORS, Chart, SIZE_AXIS, resample} from './charts.js';
 import {button, byId, html, muted, progressBar, setChildren, setOptions} from './dom.js';
@@ -25,7 +25,7 @@ const percentOfLimit = ({bytes, settings: {policy}}) => policy.max_size ? Math.f
 
 /** The same rule as in `catstore status`. */
 const refusesWrites = database => database.rejects_writes && percentOfLimit(database) >= NEARLY_FULL_PERCENT
-  || !evicts(database) && database.bytes > (database.settings.policy.max_size ?? Infinity);
+  || !evicts(database) && database.bytes - database.upload_bytes > (database.settings.policy.max_size ?? Infinity);
 
 /** Returns the CSS class of a database that needs more room. A cache is meant to be full. */
 function severity(database) {
@@ -48,11 +48,12 @@ function showWarnings(list, databases) {
       html('a', {href: '#top'}, 'See what it runs'))));
 }
 
-function nameCell({number, groups, settings}) {
+function nameCell({number, groups, settings, upload_bytes: uploading}) {
   const details = [
     groups.length && `${groups.length > 1 ? 'spread over groups' : 'group'} ${groups.join(', ')}`,
     settings.pinned_to !== null && 'pinned',
     settings.policy.dropping && 'being dropped',
+    uploading && `${formatSize(uploading)} in unfinished uploads`,
   ];
   return [keysLink(number, html('b', {}, settings.name ?? `Database ${number}`)), muted(details.filter(Boolean).join(', '))];
 }
@@ -73,6 +74,7 @@ const numberColumn = (title, field, format) =>
 const actions = database => [
   button('Limit', () => showLimitDialog(database.number, refresh)),
   database.settings.policy.parent ? null : button('Tokens', () => showTokens(nameOf(database))),
+  database.number === 0 ? null : button('Drop', () => showDropDialog(database.number, refresh), 'error'),
 ];
 
 const panel = new Panel('databases');

@@ -26,6 +26,16 @@ export const badge = name => html('span', {className: 'badge', 'data-tint': name
 export const button = (label, action, className = '') =>
   html('button', {type: 'button', className, onclick: () => runAction(action)}, label);
 
+/** Returns a button that copies the text of `input`. The clipboard API is missing on plain HTTP. */
+export function copyButton(input) {
+  const element = button('Copy', async () => {
+    input.select();
+    if (navigator.clipboard) await navigator.clipboard.writeText(input.value); else document.execCommand('copy');
+    element.textContent = 'Copied';
+  }, 'primary');
+  return element;
+}
+
 export function progressBar(percent, className = '') {
   const fill = html('i', {className});
   fill.style.width = `${percent}%`;

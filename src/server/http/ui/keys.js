@@ -1,12 +1,12 @@
 // The key browser: the tree of keys, next to the pane of the selected one.
 
 import {isEqual, percentEncode, unescapeBytes} from './bytes.js';
-import {keyLink} from './cells.js';
+import {keyHash, keyLink} from './cells.js';
 import {showNewKeyDialog, upload} from './create.js';
 import {badge, byId, html, muted, runAction, setChildren, setOptions} from './dom.js';
 import {formatSize, plural} from './format.js';
 import {Panel} from './poll.js';
-import {session} from './session.js';
+import {databaseName, session} from './session.js';
 import {Table} from './table.js';
 import {Folder} from './tree.js';
 import {TYPES} from './types.js';
@@ -80,9 +80,11 @@ function refresh() {
 }
 
 function openKey(target) {
-  pane = new ValuePane(target, () => {
+  const link = keyHash({db: databaseName(target.db), key: target.key});
+  history.replaceState(null, '', link);
+  pane = new ValuePane(target, link, newKey => {
     root.invalidate(target.key);
-    refresh();
+    if (newKey === undefined) refresh(); else openNewKey({db: target.db, key: newKey});
   });
   valuePanel.reset();
   byId('value').replaceChildren(...pane.elements);
@@ -92,7 +94,7 @@ function openKey(target) {
 
 function openNewKey(target) {
   // An upload can finish after the user has moved on.
-  if (target.db !== db) return;
+  if (target.db !== db || tree.signal.aborted) return;
   root.invalidate(target.key);
   openKey(target);
 }

@@ -6,7 +6,8 @@ import {startCluster, startEvents} from './cluster.js';
 import {startDatabases, startLimitWarnings} from './databases.js';
 import {byId, showMessage} from './dom.js';
 import {startKeys} from './keys.js';
-import {databaseName, selectDatabase, session, startSession} from './session.js';
+import {databaseName, findDatabase, selectDatabase, session, startSession} from './session.js';
+import {showSignIn} from './signin.js';
 import {startSlowLog} from './slowlog.js';
 import {startTerminal} from './terminal.js';
 import {startFindings, startTop} from './top.js';
@@ -23,6 +24,8 @@ const VIEWS = {
 
 let pageController = null, viewController = null;
 
+const isPaused = () => document.hidden || document.body.classList.contains('signed-out');
+
 function currentRoute() {
   const [name, query] = location.hash.slice(1).split('?');
   return {name: Object.hasOwn(VIEWS, name) ? name : 'overview', parameters: new URLSearchParams(query)};
@@ -30,7 +33,7 @@ function currentRoute() {
 
 async function showView() {
   viewController?.abort();
-  if (document.hidden) return;
+  if (isPaused()) return;
   const {signal} = viewController = new AbortController();
   const {name, parameters} = currentRoute(), view = VIEWS[name];
   for (const link of document.querySelectorAll('nav a')) {
@@ -45,7 +48,13 @@ async function showView() {
   if (view.needsSession) {
     await startSession(signal);
     if (signal.aborted) return;
-    selectDatabase(parameters.get('db'));
+    const wanted = parameters.get('db');
+    selectDatabase(wanted);
+    // The same key in another database must not pass for the one in the link.
+    if (wanted !== null && findDatabase(wanted) === undefined) {
+      parameters.delete('key');
+      showMessage(`This token has no database ${wanted}.`, {isLasting: true});
+    }
   }
   if (view.hasDatabase) history.replaceState(null, '', `#${name}?db=${databaseName(session.db)}`);
   byId(`${name}-view`).hidden = false;
@@ -56,7 +65,7 @@ async function showView() {
 function followVisibility() {
   pageController?.abort();
   pageController = new AbortController();
-  if (!document.hidden) startCluster(pageController.signal);
+  if (!isPaused()) startCluster(pageController.signal);
   showView();
 }
 
@@ -64,6 +73,10 @@ addEventListener('hashchange', () => {
   showMessage('');
   document.querySelector('dialog')?.close();
   showView();
+});
+addEventListener('unauthorized', () => {
+  showSignIn();
+  followVisibility();
 });
 document.addEventListener('visibilitychange', followVisibility);
 byId('database').addEventListener('change', event => {

@@ -58,6 +58,13 @@ async function load(signal) {
   showDatabases();
 }
 
+/** Says whether a deletion can be undone, as of now. `how` names the commands. */
+export async function describeUndo(how) {
+  return (await requestJson('/session')).is_archived
+    ? `A continuous backup is running, so an admin can undo this: ${how}.`
+    : 'There is no continuous backup, so this cannot be undone.';
+}
+
 /** Keeps the session up to date. Resolves once it is known. */
 export function startSession(signal) {
   return new Promise(resolve => {

@@ -4,7 +4,7 @@ import {sendCommand} from './api.js';
 import {isText, quote, splitArguments} from './bytes.js';
 import {byId, html} from './dom.js';
 import {shorten} from './format.js';
-import {databaseName, findDatabase, selectDatabase, session} from './session.js';
+import {databaseName, describeUndo, findDatabase, selectDatabase, session} from './session.js';
 
 const MAX_ENTRIES = 200;
 const MAX_REPLY_CHARS = 200000;
@@ -49,7 +49,8 @@ async function execute(line) {
   if (name === 'SELECT') return select(args);
   if (name.startsWith('FLUSH')) {
     const scope = name === 'FLUSHDB' ? `database ${databaseName(db)}` : 'ALL databases of this token';
-    if (!confirm(`Delete every key in ${scope}? This cannot be undone.`)) return {status: '(canceled)'};
+    const undo = await describeUndo('"catstore history" shows the ID of the flush, for "catstore undo --flush ID"');
+    if (!confirm(`Delete every key in ${scope}?\n\n${undo}`)) return {status: '(canceled)'};
   }
   const pending = previous.then(() => sendCommand(db, args));
   previous = pending.catch(() => {});

@@ -3,19 +3,27 @@
 // An "editor" has an `element`, its own `buttons`, and three functions: `load` reads and shows the value, `etag`
 // returns the version that is shown, and `isDirty` returns whether loading would discard the user's work.
 
-import {keyPath, request, stat} from './api.js';
-import {label} from './bytes.js';
+import {keyPath, request, requestJson, stat} from './api.js';
+import {isEqual, label, percentEncode} from './bytes.js';
 import {collectionEditor} from './collection.js';
 import {badge, button, html, muted, setChildren, showMessage} from './dom.js';
 import {runStep} from './edits.js';
 import {formatSize, formatTime, plural} from './format.js';
-import {showDialog, ttlField} from './forms.js';
+import {bytesField, showDialog, ttlField} from './forms.js';
 import {stringEditor} from './string.js';
 
-function describe({type, length, size, contentType, encoding, etag, modified, ttlMs}) {
+/** Returns the size that the list shows, which includes the name and the content type, or undefined. */
+async function totalSize({db, key}, signal) {
+  const path = `/usage?db=${db}&keys=true&limit=1&prefix=${percentEncode(key)}`;
+  const {entries = []} = await requestJson(path, {signal}).catch(() => ({}));
+  return entries.find(entry => entry.type && isEqual(entry.name, key))?.bytes;
+}
+
+function describe({type, length, size, contentType, encoding, etag, modified, ttlMs}, total) {
+  const sizes = [formatSize(size), formatSize(total ?? size)];
   return [
     ...type === 'string' ? [contentType, encoding] : [plural(length, 'element')],
-    formatSize(size),
+    sizes[0] === sizes[1] ? sizes[0] : `${sizes[0]} (${sizes[1]} with its name and metadata)`,
     `version ${etag.replaceAll('"', '')}`,
     `modified ${formatTime(modified)}`,
     ttlMs === null ? 'never expires' : `expires ${formatTime(Date.now() + ttlMs)}`,
@@ -30,11 +38,12 @@ export class ValuePane {
   #type = null;
   #editor = null;
 
-  /** `onChange` is called after the user has changed the key. */
-  constructor(target, onChange) {
+  /** `link` is the address of this pane. `onChange` is called after the user has changed the key, with its new name if any. */
+  constructor(target, link, onChange) {
     this.target = target;
     this.#onChange = onChange;
-    this.elements = [html('h3', {}, label(target.key, Infinity)), this.#summary, this.#outdated, this.#body];
+    this.elements = [html('h3', {}, html('a', {href: link, title: 'Link to this key'}, label(target.key, Infinity))),
+      this.#summary, this.#outdated, this.#body];
   }
 
   /** Reloads the value if it has changed, unless that would discard the user's work. */
@@ -54,7 +63,7 @@ export class ValuePane {
     }
     if (metadata.type !== this.#type) await this.#openEditor(metadata, signal);
     else if (metadata.etag !== this.#editor.etag()) await this.#editor.load(metadata, signal);
-    setChildren(this.#summary, badge(metadata.type), ' ', describe(metadata));
+    setChildren(this.#summary, badge(metadata.type), ' ', describe(metadata, await totalSize(this.target, signal)));
   }
 
   async #openEditor(metadata, signal) {
@@ -64,7 +73,8 @@ export class ValuePane {
     this.#type = metadata.type;
     this.#editor = editor;
     this.#body.replaceChildren(editor.element, html('div', {className: 'buttons'}, ...editor.buttons,
-      button('Set TTL', () => this.#editTtl(), 'writes'), button('Delete', () => this.#delete(), 'error writes')));
+      button('Set TTL', () => this.#editTtl(), 'writes'), button('Rename', () => this.#rename(), 'writes'),
+      button('Delete', () => this.#delete(), 'error writes')));
   }
 
   async #editTtl() {
@@ -78,6 +88,21 @@ export class ValuePane {
       this.#onChange();
     };
     showDialog({title: 'Set TTL', action: 'Save', fields: [ttlField(ttlMs ? Math.ceil(ttlMs / 1000) : '')], submit});
+  }
+
+  #rename() {
+    if (this.#editor.isDirty()) throw new Error('save the value first');
+    const submit = async key => {
+      if (key === '') throw new Error('the key must not be empty');
+      if (isEqual(key, this.target.key)) return;
+      if (await runStep(this.target, ['RENAMENX', key]) === '0') {
+        if (!confirm(`Replace ${label(key)}?`)) throw new Error(`key ${label(key)} already exists`);
+        await runStep(this.target, ['RENAME', key]);
+      }
+      showMessage(`Renamed to ${label(key)}.`);
+      this.#onChange(key);
+    };
+    showDialog({title: 'Rename', action: 'Rename', fields: [bytesField('New key', this.target.key, {rows: 1})], submit});
   }
 
   async #delete() {
