@@ -16,7 +16,7 @@ use std::fmt;
 pub(super) const MARKER_PATH: &str = "repository.json";
 const MANIFEST_NAME: &str = "manifest.json";
 /// The version of this layout. Rows and entries have versions of their own.
-pub(super) const FORMAT: u32 = 7;
+pub(super) const FORMAT: u32 = 8;
 const HANDOVER_SUFFIX: &str = ".handover";
 /// A manifest has this much of the last row of each part. That keeps it small enough for a base of over 1 TB.
 const MAX_BOUND_LEN: usize = 96;
