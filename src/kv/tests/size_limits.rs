@@ -449,3 +449,51 @@ fn full_disk_names_the_largest_databases_only_to_who_may_see_them() {
         assert_eq!(error.to_string().contains("in this group: 200 ("), is_named, "{error}");
     }
 }
+
+#[test]
+fn idle_upload_gives_way_to_a_write_and_goes_with_a_flush() {
+    for evicts in [false, true] {
+        let mut group = Group::new();
+        group.set_policy(limit(1, 1000, evicts));
+        let other = |number| {
+            let key = Key::new(DATABASE, "other".into());
+            Transaction::single(UploadCommand::put_chunk(key, UploadId([1; 16]), number, vec![0; 900].into()))
+        };
+        group.transact(chunk(0)).unwrap();
+        if !evicts {
+            group.attempt("SET crossing #####").unwrap();
+        }
+        assert_eq!(group.transact(other(0)).unwrap_err().code(), ErrorCode::DatabaseFull);
+
+        group.clock += txn::reclaim::uploads::IDLE_WHEN_FULL_MS;
+        assert!(matches!(group.submit(&pipeline([other(0)])).stop, Some(Stop::Throttled)));
+        group.transact(other(0)).unwrap();
+        group.run(KeyspaceCommand::flush(Databases::only(DATABASE)));
+        assert_eq!(group.report().bytes, 0);
+    }
+}
+
+#[test]
+fn deleting_what_was_above_the_limit_makes_no_writer_wait() {
+    for flushes_first in [false, true] {
+        let mut group = Group::with_config(Config { step_rows: 1, ..Config::default() });
+        for number in 0..40 {
+            group.run(Set::new(
+                Key::new(DATABASE, number.to_string().into_bytes().into()),
+                vec![7; MIB].into(),
+            ));
+        }
+        let flush = KeyspaceCommand::flush(Databases::only(DATABASE));
+        if flushes_first {
+            group.run(flush.clone());
+        }
+        group.set_policy(limit(1, MIB as u64, false));
+        group.run(flush);
+        while let Some(step) = group.machine.due(group.clock).pop() {
+            group.attempt("DEL a;SET a 1").unwrap();
+            group.submit(&step);
+        }
+        group.clean_up_after(1000);
+        assert_eq!(group.machine.publish().control.databases[&DATABASE].excess_garbage, 0);
+    }
+}

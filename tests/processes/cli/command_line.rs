@@ -1,5 +1,7 @@
 //! The output and exit codes of the CLI subcommands, which scripts rely on.
 
+use catstore_harness::background::Background;
+use catstore_harness::redis_client::Redis;
 use catstore_harness::test_env::CapturedPipe;
 use catstore_harness::{
     ChildGuard, Cluster, CmdOutput, TestEnv, binary, free_port, listed_keys, run_command, wait_until,
@@ -261,4 +263,44 @@ fn put_from_a_pipe_tolerates_long_pauses() {
     drop(pipe);
     assert!(put.0.wait().unwrap().success());
     cluster.server.assert_value("dump", dump);
+}
+
+#[test]
+fn mistakes_of_the_first_hour_get_true_advice() {
+    let env = TestEnv::new();
+    assert!(env.run(&["rm", "A"]).assert_exit(2).stderr.contains("'delete'"));
+    assert!(env.run(&["stauts"]).assert_exit(2).stderr.contains("'status'"));
+    assert!(!env.run(&["mv"]).assert_exit(2).stderr.contains("similar"));
+    assert_eq!(env.run(&["version"]).assert_exit(0).text(), env.run(&["--version"]).text());
+
+    // Each port has its own default directory.
+    let ports = [free_port(), free_port()].map(|port| port.to_string());
+    let _servers =
+        [(&ports[0], "creating cluster"), (&ports[1], "to use the earlier store")].map(|(port, line)| {
+            let mut command = env.command(binary());
+            command.args(["server", "--port", port]).env("XDG_DATA_HOME", env.path("share"));
+            let mut server = Background::start(command);
+            server.wait_for(&[line]);
+            server
+        });
+    let run = |args: &[&str]| env.run(&[args, &["--master", &ports[0]]].concat());
+    wait_until("the server is ready", || (run(&["put", "cat", "1"]).code == 0).then_some(()));
+    assert!(run(&["list", "c*"]).assert_exit(0).stderr.contains("try the prefix c,"));
+
+    // Every option that `CONFIG SET` names exists.
+    let help = env.run(&["server", "--help"]).text() + &env.run(&["database", "set", "--help"]).text();
+    let mut redis = Redis::connect(ports[0].parse().unwrap()).unwrap();
+    for setting in [
+        "maxmemory",
+        "maxmemory-policy",
+        "lua-time-limit",
+        "requirepass",
+        "bind",
+        "dir",
+        "proto-max-bulk-len",
+    ] {
+        let error = redis.call(&["CONFIG", "SET", setting, "1"]).text();
+        let options: Vec<&str> = error.split(' ').filter(|word| word.starts_with("--")).collect();
+        assert!(!options.is_empty() && options.iter().all(|option| help.contains(option)), "{error}");
+    }
 }

@@ -3,6 +3,7 @@
 mod api;
 mod client_databases;
 mod collections;
+mod interrupted_transfers;
 mod limits;
 mod malformed_requests;
 mod protocol;

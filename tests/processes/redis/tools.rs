@@ -75,7 +75,7 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     let mut redis = Redis::connect(cluster.server.port).unwrap();
     assert_eq!(redis.query("CONFIG SET slowlog-log-slower-than -1").unwrap(), Value::ok());
     redis.call(&["EVAL", "while true do end", "1", "spin"]);
-    cluster.server.get(&format!("/kv/{}", "k".repeat(5000)));
+    cluster.server.get(&format!("/put/{}/x", "k".repeat(20_000)));
     let log = cluster.run(&["slowlog", "--json"]).assert_exit(0).json();
     let [script, get] = &log["requests"].as_array().unwrap()[..] else { panic!("{log}") };
     assert!(script["key"] == "spin" && script["cause"] == "limit", "{log}");
@@ -83,10 +83,10 @@ fn a_request_that_hits_a_limit_is_logged_whatever_the_threshold() {
     assert!(script["phases"]["evaluation_us"].as_u64() >= Some(1_100_000), "{log}");
     assert!(get["client"]["protocol"] == "http" && get["cause"] == "limit", "{log}");
 
-    let long = "x".repeat(5000);
+    let long = "x".repeat(20_000);
     for commands in [
         "EVAL redis.call('setrange','a',2^40,1) 0",
-        &format!("EVAL redis.call('get','{long}') 0"),
+        &format!("EVAL redis.call('incr','{long}') 0"),
         "LPUSH list x;MULTI;INCR list;SETRANGE a 1099511627776 1;EXEC",
         &format!("SUBSCRIBE {long}"),
         &format!("CLIENT SETNAME {long}"),
@@ -155,6 +155,14 @@ fn the_slow_log_has_the_keys_of_request_bodies() {
     let log = cluster.server.get("/slowlog").json();
     let has_key = |entry: &&serde_json::Value| entry["key"] == "session" && entry["db"] == 1;
     assert_eq!(log["requests"].as_array().unwrap().iter().filter(has_key).count(), 2, "{log}");
+
+    // The CLI sends a key with the prefix of its database, which is not for people.
+    cluster.run(&["put", "picture", "x", "--db", "1"]).assert_exit(0);
+    let log = cluster.server.get("/slowlog").json();
+    assert!(
+        log["requests"].as_array().unwrap().iter().any(|entry| entry["arguments"][2] == "picture"),
+        "{log}"
+    );
 }
 
 #[test]

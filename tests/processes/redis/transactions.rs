@@ -49,7 +49,7 @@ fn multi_key_reads_never_see_part_of_a_write() {
 
 #[test]
 fn aborted_transaction_has_no_effect() {
-    let cluster = Cluster::start();
+    let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let [mut client, mut other] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
     client.query("SET keep 1").unwrap();
     for queued in ["FLUSHDB", "FLUSHALL", "SELECT 1", "UNWATCH", "DBSIZE", "KEYS *", "SCAN 0", "RANDOMKEY"] {
@@ -62,7 +62,8 @@ fn aborted_transaction_has_no_effect() {
     }
 
     client.transaction(&["SET keep 2", "DBSIZE", "SET keep 3"]).assert_error("EXECABORT");
-    client.call(&["WATCH", &"k".repeat(5000)]).assert_error("key length must be");
+    let watch = |number: u32| client.call(&["WATCH", &format!("{number:16000}")]);
+    (0..).map(watch).find(|reply| *reply != Value::ok()).unwrap().assert_error("limited to 16 MiB");
     client.transaction(&["SET keep 2"]).assert_error("EXECABORT");
     assert_eq!(client.query("GET keep").unwrap(), bulk("1"));
     assert_eq!(client.transaction(&["FLUSHDB"]), Value::Array(vec![Value::ok()]));
@@ -182,4 +183,22 @@ fn messages_of_pipelined_transactions_stay_in_order_across_groups() {
         let message = [bulk("message"), bulk("news"), bulk(&number.to_string())];
         assert_eq!(subscriber.read().unwrap(), Value::Array(message.into()));
     }
+}
+
+#[test]
+fn transaction_reaches_only_the_groups_of_its_databases() {
+    let cluster = Cluster::start();
+    let other = cluster.gateway();
+    let created =
+        cluster.run(&["database", "create", "blog", "--group", &other.index().to_string(), "--json"]);
+    let bearer = format!("Bearer {}", created.assert_exit(0).json()["token"].as_str().unwrap());
+    let mut client = Redis::connect(cluster.server.port).unwrap();
+    client.transaction(&["FLUSHALL", "SET a 1"]).assert_error("CROSSSLOT");
+
+    // A load that only tags an undo has no key, and so no slot. It must not need the group that has slot 0.
+    cluster.server.get("/close/0").assert_status(200);
+    let headers = [("Authorization", bearer.as_str())];
+    other.request("POST", "/admin/load", &headers, Some(b"\x11\x01\x01\x00")).assert_status(204);
+    let foreign_key = b"\x00\x01a\x00";
+    other.request("POST", "/admin/load", &headers, Some(foreign_key)).assert_status(403);
 }

@@ -147,4 +147,6 @@ fn recovered_cluster_has_one_moment_new_versions_and_its_pin() {
     for cluster in [&new, &open] {
         assert!(metric(cluster, "catstore_data_version") > 2f64.powi(40));
     }
+    let versions = [&new, &open].map(|cluster| metric(cluster, "catstore_data_version"));
+    assert!((versions[0] - versions[1]).abs() % 2f64.powi(40) > 1e4, "two restores continue at {versions:?}");
 }
