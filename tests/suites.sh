@@ -26,6 +26,12 @@ suite redis-tests anyone 'Run the supported parts of the Redis test suite' '
 suite clients anyone 'Test with Redis client libraries and applications' '
     use_binary
     scripts/test-clients'
+suite recipes anyone 'Run the recipes of docs/recipes.md (needs micromamba)' '
+    use_binary
+    scripts/setup recipes
+    export PATH="$PATH:$PWD/target/gradle/bin:$PWD/target/terraform/bin" JAVA_HOME="$PWD/target/gradle/lib/jvm"
+    "$(scripts/install-python-tool langgraph==1.3.6 "langgraph-checkpoint-aws[valkey]==1.3.2" requests==2.34.2)/python" \
+        -m tests.clients.recipes'
 suite openapi anyone 'Check a running node against /openapi.json' '
     use_binary
     scripts/test-openapi'
