@@ -20,19 +20,29 @@ class Console:
         self.confirms = True
 
     def open(self, route="", token=None, port=None):
-        """Opens the UI in a new session. Browsers send the token as the password of Basic authentication."""
+        """Opens the UI in a new session, and signs in if there is a token."""
         self.close()
         token = token or self.cluster.token
+        # The browser uses these only if it is asked for a password, which the console's own requests avoid.
         credentials = {"username": "", "password": token} if token else None
         self.origin = f"http://127.0.0.1:{port or self.cluster.port}"
-        context = self.browser.new_context(http_credentials=credentials, **self.device)
+        context = self.browser.new_context(
+            http_credentials=credentials, permissions=["clipboard-read", "clipboard-write"], **self.device
+        )
         context.on("request", self.on_request)
         self.page = context.new_page()
         self.page.on("dialog", self.on_dialog)
         self.page.on("console", self.on_message)
         self.page.on("pageerror", lambda error: self.problems.append(error.stack))
         self.page.goto(f"{self.origin}/#{route}")
+        if token:
+            with self.page.expect_event("load"):
+                self.sign_in(token)
         return self.page
+
+    def sign_in(self, token):
+        self.page.get_by_label("Token", exact=True).fill(token)
+        self.click("Sign in")
 
     def close(self):
         if self.page:

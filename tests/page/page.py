@@ -13,13 +13,13 @@ from playwright.sync_api import sync_playwright
 
 from tests.harness import Cluster
 
-from . import test_cluster, test_databases, test_keys, test_tools
+from . import test_cluster, test_databases, test_keys, test_proxy, test_tools
 from .console import DESKTOP, PHONE, Console
 from .nodes import TOKENS
 
 TESTS = {
     name: test
-    for module in [test_keys, test_databases, test_tools, test_cluster]
+    for module in [test_keys, test_databases, test_tools, test_cluster, test_proxy]
     for name, test in vars(module).items()
     if name.startswith("test_")
 }
@@ -44,7 +44,10 @@ def main():
     parser.add_argument("--only", default="", help="run only the tests whose name contains this text")
     args = parser.parse_args()
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")))
+        browser = playwright.chromium.launch(
+            executable_path=os.environ.get("CHROMIUM", shutil.which("chromium")),
+            args=["--no-proxy-server", "--host-resolver-rules=MAP *.example.com 127.0.0.1, MAP *.example.net 127.0.0.1"],
+        )
         for name, test in TESTS.items():
             for variant, device in [(f"{name} (desktop)", DESKTOP), (f"{name} (phone)", PHONE)]:
                 if args.only in variant:

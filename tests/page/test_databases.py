@@ -61,6 +61,9 @@ def test_administration(cluster, console):
     page.get_by_label("Name", exact=True).fill("shop")
     console.click("Create")
     token = re.search("default:(.*)@", page.get_by_label("URL", exact=True).input_value())[1]
+    console.click("Copy")
+    console.see("Copied", "dialog")
+    assert token in page.evaluate("navigator.clipboard.readText()")
     console.check_page()
     console.click("Close")
     redis = Redis(cluster.port)
@@ -88,6 +91,17 @@ def test_administration(cluster, console):
     console.check_page()
     assert [token["name"] for token in cluster.database("token", "shop")["tokens"]] == ["reports"]
 
+    console.click("Close")
+    for name, error in [("blog", "nothing was changed"), ("shop", None)]:
+        console.click("Drop", console.row("shop").first)
+        console.see(re.compile(r"shop/1 has 0 keys.*cannot be undone", re.DOTALL), "dialog")
+        console.check_page()
+        console.submit({"Type its name to confirm": name}, error=error)
+    expect(console.row("shop")).to_have_count(0)
+    console.go("Overview")
+    console.see("set database shop/1: max size 1.00 MiB, policy allkeys-lru", "#events")
+    assert "{" not in page.inner_text("#events")
+
 
 def test_issued_token(cluster, console):
     cluster.add("server")
@@ -104,5 +118,17 @@ def test_issued_token(cluster, console):
         assert "secret" not in page.content()
         expect(page.locator(".administers:visible")).to_have_count(0)
         expect(page.locator(".notice:visible")).to_have_count(0)
-    points = page.evaluate("fetch('/sizes').then(response => response.json())")["points"]
+    points = page.evaluate("import('/ui/api.js').then(api => api.requestJson('/sizes'))")["points"]
     assert {int(number) for point in points for number in point["bytes"]} == {0}
+
+    # Signing out leaves nothing behind, and a revoked token leads back to the form.
+    with page.expect_event("load"):
+        console.click("Sign out")
+    console.sign_in("wrong")
+    console.see("this token is not valid", "#signin")
+    assert "shop" not in page.content()
+    console.check_page()
+    console.sign_in(shop["token"])
+    console.see("All servers are up")
+    cluster.database("revoke", "shop", "default")
+    console.see("The token is no longer valid", "#signin")

@@ -312,7 +312,7 @@ def test_read_only_token(cluster, console):
     redis("HSET", "public/hash", "name", "Tom")
     page = console.open("keys", READER_TOKEN)
     anonymous = console.browser.new_context()
-    assert [anonymous.request.get(console.origin + path).status for path in ["/", "/ui/main.js"]] == [401, 401]
+    assert [anonymous.request.get(console.origin + path).status for path in ["/", "/session"]] == [401, 401]
     anonymous.close()
     console.see("All servers are up")
     console.key("public/hash").click()
@@ -349,3 +349,32 @@ def test_database_token(cluster, console):
         assert "secret" not in page.content()
         expect(page.locator(".notice:visible")).to_have_count(0)
         console.check_page()
+
+
+def test_links_and_renaming(cluster, console):
+    cluster.add("server")
+    redis = cluster.redis()
+    cluster.request("PUT", "/kv/A", b"happy", "text/plain; charset=utf-8")
+    redis("SET", "taken", "x")
+    page = console.open("keys")
+    console.key("A").click()
+    expect(console.key("A")).to_contain_text("31 bytes")
+    console.see("5 bytes (31 bytes with its name and metadata)", "#value")
+
+    console.confirms = False
+    console.click("Rename")
+    console.submit({"New key": "taken"}, error="already exists")
+    console.click("Rename")
+    console.submit({"New key": "a b&c#d+e%"})
+    console.key("a b&c#d+e%").wait_for()
+    assert redis("MGET", "A", "a b&c#d+e%", "taken") == [None, b"happy", b"x"]
+    console.check_page()
+
+    # The link leads to the key in a new session, even through the page that asks for a token.
+    link = page.get_by_title("Link to this key").get_attribute("href")
+    assert page.url.endswith(link)
+    console.open(link.removeprefix("#"))
+    expect(console.editor).to_have_value("happy")
+    console.open("keys?db=gone&key=taken")
+    console.see("This token has no database gone.")
+    console.see("Select a key")

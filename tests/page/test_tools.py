@@ -7,6 +7,8 @@ import subprocess
 
 from playwright.sync_api import expect
 
+from tests.harness import BINARY
+
 from .console import HOSTILE
 from .nodes import repeating
 
@@ -45,6 +47,9 @@ def test_command_line(cluster, console):
     console.confirms = True
     assert console.run("FLUSHDB") == "OK" and redis("DBSIZE") == 0
     assert "ALL databases" in console.questions[0] and "database 4" in console.questions[1]
+    assert "cannot be undone" in console.questions[1]
+    cluster.spawn(0, [BINARY, "backup", "--follow", cluster.directory / "backups", "--master", cluster.port, *cluster.token_options])
+    console.wait_until(lambda: console.run("FLUSHDB") == "OK" and "catstore undo --flush" in console.questions[-1])
 
 
 def test_finding_the_cause(cluster, console):
