@@ -61,22 +61,20 @@ fn every_http_endpoint_enforces_its_role() {
     for (method, template) in endpoints {
         let name = template.split('/').nth(1).expect("a path");
         let (required_rank, needs_all_databases) = match (name, &method[..]) {
-            // These endpoints do not require a token; see `health_checks.rs`.
-            ("livez" | "readyz", _) => continue,
+            // These endpoints do not require a token. The console's files have its page to sign in.
+            ("livez" | "readyz" | "ui", _) => continue,
             ("metrics" | "master" | "worker" | "history", _) => (0, true),
-            ("" | "cluster" | "health" | "openapi.json" | "session" | "sizes" | "events" | "ui", _) => {
-                (0, false)
-            }
+            ("" | "cluster" | "health" | "openapi.json" | "session" | "sizes" | "events", _) => (0, false),
             ("databases", "GET") if template == "/databases" => (0, false),
             // These apply the token's limits to each command or entry; see `database_tokens.rs`.
             ("command" | "slowlog" | "top" | "clients", _) => (1, false),
-            ("kv" | "get" | "watch" | "usage", "GET" | "HEAD") => (1, false),
-            ("kv" | "put" | "delete" | "batch", _) => (2, false),
+            ("kv" | "get" | "watch" | "usage" | "uploads", "GET" | "HEAD") => (1, false),
+            ("kv" | "put" | "delete" | "batch" | "uploads", _) => (2, false),
             ("clear", _) => (2, true),
             ("put_file" | "close" | "verify" | "admin" | "databases" | "tokens", _) => (3, true),
             _ => panic!("no expected role for {method} {template}"),
         };
-        let has_key = ["kv", "get", "watch", "usage", "put", "delete", "batch"].contains(&name);
+        let has_key = ["kv", "get", "watch", "usage", "uploads", "put", "delete", "batch"].contains(&name);
         for (node, database) in [(server, 0), (server, 1), (gateway, 0), (gateway, 1)] {
             let key = "k";
             let path = match template {

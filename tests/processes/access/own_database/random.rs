@@ -78,6 +78,7 @@ const OPEN_PATHS: &[&str] = &[
     "slowlog",
     "top",
     "ui",
+    "uploads",
     "usage",
     "watch",
 ];
@@ -200,6 +201,7 @@ impl Attacker<'_> {
             "consistency" => "stale".to_owned(),
             "limit" => "100".to_owned(),
             "name" => "default".to_owned(),
+            "id" => "all".to_owned(),
             _ => "0".to_owned(),
         }
     }
@@ -256,10 +258,12 @@ impl Attacker<'_> {
     }
 }
 
-/// Returns the keys, values and versions of `databases`, and the settings of the cluster.
+/// Returns the keys, values, versions and unfinished uploads of `databases`, and the settings of the cluster.
 fn snapshot(node: &Node, databases: &[&str]) -> Vec<String> {
     let list = |database| node.get(&format!("/kv?values=true&db={database}")).assert_status(200).text();
     let mut parts: Vec<String> = databases.iter().map(list).collect();
+    let count_uploads = |database| node.get(&format!("/uploads?db={database}")).json()["count"].to_string();
+    parts.extend(databases.iter().map(count_uploads));
     let mut settings = node.get("/cluster").json();
     parts.extend(databases.iter().map(|database| settings["databases"][database].take().to_string()));
     parts.push(ask(&mut Redis::connect(node.port).unwrap(), &["CONFIG GET *"]));
@@ -306,6 +310,8 @@ fn attack_from(own: &[&str]) {
     for database in &attacker.others {
         admin.call(&["SELECT", database]);
         admin.pipeline(&fill);
+        let first_part = format!("/kv/{SECRET}?db={database}&upload=u&part=0");
+        assert!(node.request("PUT", &first_part, &[], Some(b"x")).status < 300);
     }
     let mut owner = victim.connect(node);
     for number in ["2", "0"] {
