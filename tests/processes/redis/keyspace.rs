@@ -263,7 +263,7 @@ fn expensive_arguments_are_rejected() {
     let long = "*".repeat(100_000);
     let backtracking = format!("*{}b", "a".repeat(2000));
     for (command, error) in [
-        (vec!["KEYS", &long], "exceeds 8192 bytes"),
+        (vec!["KEYS", &long], "exceeds 32768 bytes"),
         (vec!["KEYS", &backtracking], "too expensive"),
         (vec!["SCAN", "0", "COUNT", "100", "MATCH", &backtracking], "too expensive"),
         (vec!["PUBSUB", "CHANNELS", &long], "exceeds 2048 bytes"),

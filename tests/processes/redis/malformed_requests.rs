@@ -133,7 +133,7 @@ fn check_binary_keys(node: &Node) {
         node.assert_value(key, &every_byte);
         assert_eq!(call(&[b"DEL", key]), Value::Integer(1));
     }
-    assert!(matches!(call(&[b"SET", &[b'k'; 4097], b"v"]), Value::Error(_)));
+    assert!(matches!(call(&[b"SET", &[b'k'; 16385], b"v"]), Value::Error(_)));
 }
 
 /// Checks that a client that sends a long pipeline before reading does not deadlock, and that the memory used for
