@@ -662,7 +662,9 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
         (ErrorCode::Overloaded, _) => sys.count("overloaded"),
         (ErrorCode::NotFound, Command::Upload(Abort { .. })) => {}
         (ErrorCode::NotFound | ErrorCode::Conflict, Command::Upload(Finish(_)))
-            if sys.counts.contains_key("clear") || sys.now >= sys.expiry_tolerance.valid_until => {}
+            if sys.counts.contains_key("clear")
+                || sys.counts.contains_key("flush")
+                || sys.now >= sys.expiry_tolerance.valid_until => {}
         (code, _) if code.is_unavailable() || code.is_misdirected() || code.is_data_in_transit() => {}
         (ErrorCode::NoWorkers, _) => {}
         // A process whose disk has hit an injected crash can serve another request before it is stopped.
