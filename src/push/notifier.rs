@@ -251,7 +251,6 @@ impl Push {
         sub_notifiers: &mut SubNotifiers,
     ) -> Result<()> {
         let mut syncing = None;
-        let mut must_sync = false;
         let mut flushed_at = Instant::now();
         while self.needs_feed(notifier)
             && syncing.as_ref().is_none_or(|(_, deadline)| Instant::now() < *deadline)
@@ -261,13 +260,12 @@ impl Push {
                 let barriers = notifier.take_barriers();
                 self.keep_sub_notifiers(notifier, sub_notifiers);
                 // Trying would only hold up the other groups if one is out of reach.
-                if (must_sync || !barriers.is_empty())
+                if !barriers.is_empty()
                     && watcher.silence() < MAX_SILENCE
                     && let Ok(first) = watcher.sync(CUT_TIMEOUT).await
                 {
                     events = first;
                     syncing = Some((barriers, Instant::now() + SYNC_TIMEOUT));
-                    must_sync = false;
                 }
             }
             if events.is_empty() {
@@ -278,7 +276,6 @@ impl Push {
                 }
             }
             self.deliver_events(notifier, &events).await;
-            must_sync |= events.iter().any(|event| event.kind == EventKind::Cleared);
             if events.iter().any(|event| event.kind == EventKind::Synced) {
                 syncing = None;
                 notifier.wake.notify_one();
@@ -307,7 +304,7 @@ impl Push {
                     notifications.push((*group, &**notification));
                 }
                 EventKind::Flushed(databases) if !followed.overlaps(*databases) => {}
-                EventKind::Cleared | EventKind::Flushed(_) => {
+                EventKind::Flushed(_) => {
                     trackers.invalidate(&std::mem::take(&mut changes)).await;
                     trackers.flush();
                 }

@@ -41,20 +41,11 @@ impl From<Vec<u8>> for Payload {
     }
 }
 
-/// How an entry changes the rows.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Effect {
-    /// Changes rows of the live generation.
-    Write(WriteBatch),
-    /// Replaces the live generation with one that holds only these rows.
-    Replace(WriteBatch),
-}
-
 /// The result of applying one entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     /// The row changes. They must include the new position, so that both change atomically.
-    pub effect: Effect,
+    pub rows: WriteBatch,
     /// A digest to compute over the rows as of this entry.
     pub digest: Option<DigestInstruction>,
     /// Whether many rows were deleted, so that their space should be reclaimed soon.

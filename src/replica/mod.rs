@@ -74,7 +74,7 @@ mod runtime;
 mod test_machine;
 
 pub use machine::{
-    Account, Applied, BatchContext, Callers, DigestInstruction, Effect, Effort, Evaluator, Payload, Proposal,
+    Account, Applied, BatchContext, Callers, DigestInstruction, Effort, Evaluator, Payload, Proposal,
     RequestClass, Snapshot, StateMachine, Ticket, begin_payload, parse_payload,
 };
 pub use raft::accounts::TimeShare;

@@ -18,7 +18,6 @@ const FORMAT: u8 = 200;
 pub(super) enum Request {
     Put(String, Vec<u8>),
     Delete(String),
-    Clear,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +37,6 @@ pub(super) struct Counters {
 #[derive(Default, Serialize, Deserialize)]
 struct Effects {
     counters: Counters,
-    clear: bool,
     /// The key whose record is copied, and the key of the copy.
     copy: Option<(String, String)>,
     writes: BTreeMap<String, Option<Vec<u8>>>,
@@ -117,8 +115,8 @@ impl StateMachine for TestMachine {
         GroupTime { clock: self.clock, wall_offset: 0 }
     }
 
-    fn classify(request: &Request) -> RequestClass {
-        RequestClass { bytes: 100, exclusive: *request == Request::Clear, ..RequestClass::default() }
+    fn classify(_request: &Request) -> RequestClass {
+        RequestClass { bytes: 100, ..RequestClass::default() }
     }
 
     fn begin_batch<'a>(&'a mut self, view: &'a dyn View, context: BatchContext<'a>) -> TestBatch<'a> {
@@ -127,13 +125,11 @@ impl StateMachine for TestMachine {
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let mut rows = WriteBatch::default();
-        let mut clear = false;
         if !payload.bytes.is_empty() {
             let (clock, body) = parse_payload(&payload.bytes, FORMAT)?;
             let effects: Effects = postcard::from_bytes(body).unwrap();
             self.clock = clock;
             self.counters = effects.counters;
-            clear = effects.clear;
             if let Some((from, to)) = effects.copy {
                 rows.changes.push((keys::record(to.as_bytes()), state.get(&keys::record(from.as_bytes()))?));
                 for barrier in self.pause.iter().chain(&self.pause) {
@@ -147,8 +143,7 @@ impl StateMachine for TestMachine {
         }
         self.position = at;
         self.save(&mut rows);
-        let effect = if clear { Effect::Replace(rows) } else { Effect::Write(rows) };
-        Ok(Applied { effect, digest: None, needs_compaction: false })
+        Ok(Applied { rows, digest: None, needs_compaction: false })
     }
 
     fn due(&self, _clock: u64) -> Vec<Request> {
@@ -200,11 +195,6 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
                 Reply::Deleted
             }
             Request::Delete(_) => Reply::Absent,
-            Request::Clear => {
-                self.effects.clear = true;
-                self.effects.counters.keys = 0;
-                Reply::Deleted
-            }
         })
     }
 
@@ -217,7 +207,7 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
             postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.time.clock, 0)).unwrap();
         Ok(Proposal {
             payload,
-            must_log: self.effects.clear || !self.effects.writes.is_empty(),
+            must_log: !self.effects.writes.is_empty(),
             may_look_ahead: false,
             cuts: Vec::new(),
         })

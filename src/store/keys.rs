@@ -132,8 +132,6 @@ pub struct RowKind {
     pub migrates: bool,
     /// The row is deleted when the group purges a slot that it does not own.
     pub purged: bool,
-    /// The row survives a `clear`.
-    pub kept_on_clear: bool,
     /// The row is local to one replica. Snapshots and digests skip it.
     pub local: bool,
 }
@@ -148,7 +146,6 @@ impl RowKind {
             slot: SlotSource::None,
             migrates: false,
             purged: false,
-            kept_on_clear: false,
             local: false,
         }
     }
@@ -174,17 +171,17 @@ macro_rules! prefixed {
     };
 }
 
-/// Every kind of row, in key order. Value-log GC, migration, purging, digests and `clear` select their
+/// Every kind of row, in key order. Value-log GC, migration, purging and digests select their
 /// rows from this table, so a new kind needs only an entry here.
 pub static ROW_KINDS: [RowKind; 28] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
-    RowKind { kept_on_clear: true, ..RowKind::group("catalog stamp", prefixed!(META, CATALOG_STAMP)) },
+    RowKind::group("catalog stamp", prefixed!(META, CATALOG_STAMP)),
     RowKind { slot: SlotSource::RowKey, ..RowKind::group("key count", KEY_COUNTS) },
-    RowKind { kept_on_clear: true, ..RowKind::group("lineage", prefixed!(META, LINEAGE_ROW[1])) },
+    RowKind::group("lineage", prefixed!(META, LINEAGE_ROW[1])),
     RowKind { local: true, ..RowKind::group("flush marker", prefixed!(META, FLUSH_ROW[1])) },
-    RowKind { kept_on_clear: true, ..RowKind::group("receipt bytes", prefixed!(META, RECEIPT_BYTES)) },
-    RowKind { kept_on_clear: true, ..RowKind::group("session count", prefixed!(META, SESSION_COUNT)) },
+    RowKind::group("receipt bytes", prefixed!(META, RECEIPT_BYTES)),
+    RowKind::group("session count", prefixed!(META, SESSION_COUNT)),
     RowKind::group("owned slots", prefixed!(META, SLOTS_ROW[1])),
     RowKind::group("upload count", prefixed!(META, UPLOAD_COUNT)),
     RowKind::group("control", prefixed!(META, CONTROL_ROW[1])),
@@ -194,21 +191,17 @@ pub static ROW_KINDS: [RowKind; 28] = [
     RowKind::slotted("upload", UPLOADS, SlotSource::RowKey),
     RowKind::slotted("garbage", GARBAGE_ROWS, SlotSource::RowKey),
     RowKind { holds_value: true, ..RowKind::group("receipt part", prefixed!(RECEIPT_PART)) },
-    RowKind {
-        purged: false,
-        kept_on_clear: true,
-        ..RowKind::slotted("session", prefixed!(SESSION), SlotSource::Value)
-    },
+    RowKind { purged: false, ..RowKind::slotted("session", prefixed!(SESSION), SlotSource::Value) },
     RowKind { slot: SlotSource::UserKey, ..RowKind::group("expiry", prefixed!(EXPIRY)) },
-    RowKind { kept_on_clear: true, ..RowKind::group("session age", prefixed!(SESSION_AGE)) },
+    RowKind::group("session age", prefixed!(SESSION_AGE)),
     RowKind::group("outbox", prefixed!(OUTBOX)),
-    RowKind { kept_on_clear: true, ..RowKind::group("fence", prefixed!(FENCE)) },
+    RowKind::group("fence", prefixed!(FENCE)),
     RowKind::data("member", prefixed!(MEMBER), SlotSource::RowKey),
     RowKind::slotted("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey),
     RowKind::slotted("page", prefixed!(PAGE), SlotSource::RowKey),
     RowKind::data("overflow", prefixed!(OVERFLOW), SlotSource::RowKey),
     RowKind::data("subkey tail", prefixed!(TAIL), SlotSource::RowKey),
-    RowKind { migrates: true, kept_on_clear: true, ..RowKind::group("catalog", CATALOGS) },
+    RowKind { migrates: true, ..RowKind::group("catalog", CATALOGS) },
 ];
 
 /// Selects kinds of rows, for example `|kind| kind.migrates`.

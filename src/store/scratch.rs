@@ -30,32 +30,26 @@ pub struct ScratchState {
     /// The size of the values that were written since the last collection.
     written: usize,
     views: Vec<Weak<dyn View>>,
-    context: LevelDbContext,
-    index_dir: TempDir,
-    dir: TempDir,
-}
-
-fn temporary_dir(parent: &Path) -> Result<TempDir> {
-    tempfile::tempdir_in(parent).map_err(|cause| fs_util::io_error("use", parent, cause))
-}
-
-fn create_index(parent: &Path, context: &LevelDbContext) -> Result<(Arc<dyn State>, TempDir)> {
-    let dir = temporary_dir(parent)?;
-    let index = LevelDbState::open(dir.path(), true, context)?;
-    Ok((Memtable::new(index, scale_to_memory(MEMTABLE_BYTES), |work| spawn("index", work)), dir))
+    value_log: Arc<ValueLog>,
+    /// It comes last, so that the files are closed before they are deleted.
+    _dir: TempDir,
 }
 
 impl ScratchState {
     /// Creates an empty state in a new directory under `parent`.
     pub fn create(parent: &Path) -> Result<ScratchState> {
-        let dir = temporary_dir(parent)?;
-        let value_log =
-            Arc::new(ValueLog::new(Arc::new(SystemDisk::new(dir.path())), SEGMENT_SIZE, MAX_INLINE_SIZE)?);
-        let lock = Arc::new(File::open(dir.path()).map_err(|cause| fs_util::io_error("use", parent, cause))?);
+        let cannot_use = |cause| fs_util::io_error("use", parent, cause);
+        let dir = tempfile::tempdir_in(parent).map_err(cannot_use)?;
+        let disk = Arc::new(SystemDisk::new(dir.path()));
+        let value_log = Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?);
+        let lock = Arc::new(File::open(dir.path()).map_err(cannot_use)?);
+        let context = LevelDbContext { cache_size: CACHE_BYTES, value_log: value_log.clone(), lock };
+        let index_dir = dir.path().join("index");
+        std::fs::create_dir(&index_dir).map_err(cannot_use)?;
+        let index = LevelDbState::open(&index_dir, true, &context)?;
+        let state = Memtable::new(index, scale_to_memory(MEMTABLE_BYTES), |work| spawn("index", work));
         let values = value_log.writer();
-        let context = LevelDbContext { cache_size: CACHE_BYTES, value_log, lock };
-        let (state, index_dir) = create_index(dir.path(), &context)?;
-        Ok(ScratchState { state, values, written: 0, views: Vec::new(), context, index_dir, dir })
+        Ok(ScratchState { state, values, written: 0, views: Vec::new(), value_log, _dir: dir })
     }
 
     /// Large values can be read from it only after [`ScratchState::view`].
@@ -63,7 +57,7 @@ impl ScratchState {
         &self.state
     }
 
-    /// Returns a view that remains readable after later writes and clears. It must not outlive the state.
+    /// Returns a view that remains readable after later writes. It must not outlive the state.
     pub fn view(&mut self) -> Result<Arc<dyn View>> {
         self.values.write_unsynced()?;
         let view = self.state.view()?;
@@ -99,21 +93,10 @@ impl ScratchState {
         Ok(())
     }
 
-    /// Removes all rows.
-    pub fn clear(&mut self) -> Result<()> {
-        let (state, index_dir) = create_index(self.dir.path(), &self.context)?;
-        self.state = state;
-        // An index that may still be read is deleted with the rest of the directory.
-        let is_in_use = self.has_views();
-        self.index_dir.disable_cleanup(is_in_use);
-        self.index_dir = index_dir;
-        Ok(())
-    }
-
     fn flush(&mut self) -> Result<()> {
         self.values.sync()?;
         self.values.commit();
-        self.values = self.context.value_log.writer();
+        self.values = self.value_log.writer();
         self.state.flush()
     }
 
@@ -126,7 +109,7 @@ impl ScratchState {
         self.flush()?;
         let options = GcOptions {
             first_segment: 0,
-            install_count: self.context.value_log.install_count(),
+            install_count: self.value_log.install_count(),
             garbage_allowance: GARBAGE_ALLOWANCE,
             force_scan: false,
             low_disk_space: false,

@@ -2,7 +2,6 @@
 //! production and in memory in the simulator.
 
 use super::keys::{self, KindFilter};
-use super::log::{LogWrite, RaftLog};
 use super::record::Record;
 use super::value_log::ValueLog;
 use crate::error::Result;
@@ -300,18 +299,4 @@ pub trait Generations: Send {
     /// Switches to a finished generation that the log already records as live, and returns it. The old one is
     /// deleted in the background once its last reader is gone.
     fn activate(&mut self, builder: Self::Builder) -> Arc<dyn State>;
-
-    /// Replaces the entire state with `rows` and returns the new live generation.
-    ///
-    /// # Errors
-    ///
-    /// After an error, either generation may be live at the next startup. Nothing may be written until then.
-    fn replace(&mut self, rows: &WriteBatch, log: &mut dyn RaftLog) -> Result<Arc<dyn State>> {
-        self.live().value_log().mark_referenced(&rows.changes);
-        let mut builder = self.begin()?;
-        builder.write(rows)?;
-        builder.finish()?;
-        log.write(LogWrite { generation: Some(builder.persist()), ..LogWrite::default() })?;
-        Ok(self.activate(builder))
-    }
 }

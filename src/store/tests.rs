@@ -178,12 +178,12 @@ fn replaced_generation_stays_readable_until_dropped() {
     on_both_backends!(|open| {
         let (mut log, mut generations) = open();
         let old = generations.live();
-        let new = generations.replace(&rows(&[("n", Some("new"))]), &mut log).unwrap();
+        let new = replace(&mut generations, &rows(&[("n", Some("new"))]), &mut log).unwrap();
         assert_eq!(scan(&*new, b"", b"\xff"), strings(&[("n", "new")]));
         assert_eq!(scan(&*generations.live(), b"", b"\xff"), strings(&[("n", "new")]));
         assert_eq!(old.get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
         drop((old, new));
-        generations.replace(&rows(&[("m", Some("newer"))]), &mut log).unwrap();
+        replace(&mut generations, &rows(&[("m", Some("newer"))]), &mut log).unwrap();
         drop((log, generations));
         assert_eq!(scan(&*open().1.live(), b"", b"\xff"), strings(&[("m", "newer")]));
     });
@@ -210,7 +210,7 @@ fn only_the_live_generation_remains_on_disk() {
     };
     let timeout = Duration::from_secs(60);
     let (mut log, mut generations) = create(dir.path(), &rows(&[]));
-    generations.replace(&rows(&[]), &mut log).unwrap();
+    replace(&mut generations, &rows(&[]), &mut log).unwrap();
     generations.close(timeout).unwrap();
     assert_eq!(names(), ["000002"]);
     drop(log);
@@ -218,11 +218,25 @@ fn only_the_live_generation_remains_on_disk() {
     fs::create_dir(dir.path().join("state/000003")).unwrap();
     let (mut log, mut generations) = open(dir.path());
     assert_eq!(names(), ["000002"]);
-    generations.replace(&rows(&[]), &mut log).unwrap();
+    replace(&mut generations, &rows(&[]), &mut log).unwrap();
     let reader = generations.live();
     let error = generations.close(Duration::from_millis(20)).unwrap_err();
     assert_eq!(error.code(), ErrorCode::StorageFailure, "close must fail while a reader holds the state");
     drop(reader);
     // The failed close did not join the thread that removes the previous generation.
     eventually(|| names() == ["000004"]);
+}
+
+/// Makes a generation with only `rows` the live one, as the installation of a snapshot does.
+fn replace<G: Generations>(
+    generations: &mut G,
+    rows: &WriteBatch,
+    log: &mut dyn RaftLog,
+) -> Result<Arc<dyn State>> {
+    generations.live().value_log().mark_referenced(&rows.changes);
+    let mut builder = generations.begin()?;
+    builder.write(rows)?;
+    builder.finish()?;
+    log.write(LogWrite { generation: Some(builder.persist()), ..LogWrite::default() })?;
+    Ok(generations.activate(builder))
 }

@@ -13,6 +13,9 @@ use crate::kv::dump::load::LoadStep;
 use crate::kv::migration::SKIPPED_VERSIONS;
 use crate::kv::types::restore::{GroupSummary, MAX_RAISED_VERSION, RestoreCommand, check_fence};
 use crate::system::random_u64;
+use std::time::Duration;
+
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Describes the groups that own `slots`, and fails if one is unavailable.
 pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
@@ -72,10 +75,21 @@ impl Attempt {
         Ok(Attempt { fence: version + SKIPPED_VERSIONS })
     }
 
-    /// Deletes all keys. This waits for a migration that is under way.
+    /// Deletes all keys, and waits until their rows are gone, so that the disks need no room for two copies. This also
+    /// waits for a migration that is under way.
     pub fn clear(self, client: &Client) -> Result<()> {
         let command = |slot| RestoreCommand::Clear { slot, fence: self.fence };
-        persist(|| settle(client, &SlotSet::all(), |group| group.keys == 0, command))
+        persist(|| settle(client, &SlotSet::all(), |group| group.keys == 0, command))?;
+        loop {
+            let groups = persist(|| describe(client, &SlotSet::all()))?;
+            for group in &groups {
+                check_fence(group.version, self.fence)?;
+            }
+            if groups.iter().all(|group| group.garbage_bytes == 0) {
+                return Ok(());
+            }
+            std::thread::sleep(SWEEP_POLL_INTERVAL);
+        }
     }
 
     /// Fails if this is no longer the last attempt.

@@ -11,8 +11,8 @@ use catstore::internals::kv::{
     self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction,
     TransferPosition as Position, Txn,
 };
+use catstore::internals::replica::StateMachine;
 use catstore::internals::replica::raft::member::{Member, Part};
-use catstore::internals::replica::{Effect, StateMachine};
 use catstore::internals::store::doubles::MemoryGenerations;
 use catstore::internals::store::keys::{RECORDS, chunk, is_part_of_collection, record_key};
 use catstore::internals::store::log::{LogWrite, RaftLog, SegmentLog};
@@ -114,8 +114,7 @@ pub fn apply_part_early<M: StateMachine>(
     Part::of(&entry).filter(|part| !part.is_last() && member.has_applied_committed())?;
     let mut machine = M::load(&*state, config).ok()?;
     let applied = machine.apply(&*state, machine.position(), &entry.data.to_vec().into()).ok()?;
-    let Effect::Write(rows) = applied.effect else { return None };
-    state.write(&rows).ok()
+    state.write(&applied.rows).ok()
 }
 
 /// [`Bug::ScriptWriteLost`]: executes a command issued by a script, but turns `SET` into a no-op.

@@ -6,9 +6,9 @@
 use crate::watch_feed::RetentionGuarantee;
 use catstore::internals::kv::Published;
 use catstore::internals::kv::changes::{ChangeKind, Filter, KeyChange};
-use catstore::internals::replica::Effect;
 use catstore::internals::store::keys::record_key;
 use catstore::internals::store::record::{Meta, ValueType, checksum, decode_meta};
+use catstore::internals::store::state::WriteBatch;
 use catstore_client::api::slots::slot;
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 enum Outcome {
     Stored(Meta),
     Removed,
-    /// The group was cleared or flushed. No change event represents this, so a watcher must be reset.
+    /// The database was flushed. No change event represents this, so a watcher must be reset.
     Cleared,
 }
 
@@ -43,8 +43,6 @@ impl Committed {
 pub struct GroupLog {
     /// The highest index that any member has applied.
     pub applied: u64,
-    /// The last entry that cleared the group.
-    pub last_clear: u64,
     /// The last entry that was applied while the group owned a slot.
     pub last_index_with_slots: u64,
 }
@@ -70,7 +68,7 @@ impl ChangeHistory {
         group: u32,
         index: u64,
         (before, after): (&Published, &Published),
-        effect: &Effect,
+        rows: &WriteBatch,
     ) {
         let log = self.groups.entry(group).or_default();
         if index <= log.applied {
@@ -81,15 +79,6 @@ impl ChangeHistory {
             log.last_index_with_slots = index;
         }
         let owns = |key: &[u8]| before.slots.owner(slot(key)).is_some();
-        let Effect::Write(rows) = effect else {
-            log.last_clear = index;
-            for (_, changes) in self.changes.iter_mut().filter(|(key, _)| owns(key)) {
-                if changes.last().and_then(Committed::stored).is_some() {
-                    changes.push(Committed { group, index, outcome: Outcome::Cleared });
-                }
-            }
-            return;
-        };
         for (key, value) in rows.changes.iter().filter_map(|(row, value)| Some((record_key(row)?, value))) {
             let meta = value.as_ref().map(|value| decode_meta(value).expect("a record has a header").0);
             if owns(key) {

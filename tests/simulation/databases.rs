@@ -13,9 +13,9 @@ use catstore::internals::kv::verify::recount_sizes;
 use catstore::internals::kv::{
     DatabaseCounts, Key, KeyCommand, Published, Set, StringCommand, Transaction, Ttl,
 };
-use catstore::internals::replica::Effect;
 use catstore::internals::store::keys::record;
 use catstore::internals::store::state::View;
+use catstore::internals::store::state::WriteBatch;
 use catstore_client::api::slots::{database_slot, database_slots, stored_key};
 use catstore_client::api::{DatabasePolicy, DatabaseSettings, Eviction};
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub struct Database {
     /// The newest revision that an owner has reported. The operator may rely on it from then on.
     confirmed: u64,
     bytes: u64,
-    /// The number of kept keys that were evicted since the last drop, move or clear.
+    /// The number of kept keys that were evicted since the last drop or move.
     evicted: u64,
 }
 
@@ -48,14 +48,13 @@ impl Database {
         &mut self,
         number: u8,
         (before, after): (&Published, &Published),
-        effect: &Effect,
+        rows: &WriteBatch,
+        is_clear: bool,
     ) -> Result<Option<&'static str>, String> {
         let slot = database_slot(number).expect("it is not database 0");
         let policy = self.confirmed_policy();
         let mut event = None;
-        if before.slots.owner(slot).is_some()
-            && let Effect::Write(rows) = effect
-        {
+        if before.slots.owner(slot).is_some() {
             let prefix = record(&stored_key(number, KEPT.as_bytes()));
             let removed = rows
                 .changes
@@ -63,7 +62,7 @@ impl Database {
                 .filter(|(row, value)| value.is_none() && row.starts_with(&prefix))
                 .count();
             if removed > 0 {
-                let is_sweep = before.control.floors.contains_key(&number);
+                let is_sweep = is_clear || before.control.floors.contains_key(&number);
                 if !(policy.evict == Eviction::AllKeys || policy.dropping || is_sweep)
                     || before.check_serves(slot).is_err()
                 {
@@ -74,6 +73,7 @@ impl Database {
             }
             if after.control.floors.get(&number).is_some_and(|floor| floor.version > before.counters.version)
                 && !policy.dropping
+                && !is_clear
             {
                 return Err(format!("database {number} was flushed under {policy:?}"));
             }
@@ -89,7 +89,7 @@ impl Database {
         self.bytes = report.bytes;
         let is_dropping = self.confirmed_policy().dropping;
         let is_new_owner = before.slots.owner(slot).is_none();
-        if is_dropping || is_new_owner || matches!(effect, Effect::Replace(_)) {
+        if is_dropping || is_new_owner {
             self.evicted = 0;
         }
         if report.evicted_keys < self.evicted || is_dropping && report.evicted_keys > 0 {

@@ -11,7 +11,7 @@ use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
 };
 use catstore::internals::replica::{
-    Applied, BatchContext, Callers, Effect, Effort, Evaluator, GroupTime, Payload, Proposal, RequestClass,
+    Applied, BatchContext, Callers, Effort, Evaluator, GroupTime, Payload, Proposal, RequestClass,
     StateMachine, Ticket, parse_payload,
 };
 use catstore::internals::store::keys::CONTROL_ROW;
@@ -42,6 +42,13 @@ struct Effects {
     logged: Evaluated,
     /// Those of later batches that had no effect, and saw the entry while it was in flight.
     unlogged: Evaluated,
+}
+
+impl Effects {
+    fn has_clear(&self) -> bool {
+        let mut commands = self.logged.iter().flat_map(|(_, transaction, _)| &transaction.commands);
+        commands.any(|command| *command == kv::KeyspaceCommand::Clear.into())
+    }
 }
 
 /// The executions of all workers.
@@ -106,9 +113,15 @@ impl Journal {
         }
     }
 
-    fn check_databases(&mut self, before: &Published, after: &Published, effect: &Effect) {
+    fn check_databases(
+        &mut self,
+        before: &Published,
+        after: &Published,
+        rows: &state::WriteBatch,
+        is_clear: bool,
+    ) {
         for (number, database) in &mut self.databases {
-            match database.check_entry(*number, (before, after), effect) {
+            match database.check_entry(*number, (before, after), rows, is_clear) {
                 Ok(event) => self.events.extend(event),
                 Err(reason) => {
                     self.violation.get_or_insert(reason);
@@ -265,22 +278,24 @@ impl StateMachine for Instrumented {
         let bytes = payload.bytes.slice(..payload.bytes.len().saturating_sub(NOT_LAST.len()));
         let mut applied = self.keyspace.apply(state, at, &Payload { bytes, pointer: payload.pointer })?;
         let mut journal = journal.lock();
-        let mut effect = applied.effect.clone();
-        if let (Effect::Write(all), Effect::Write(rows)) = (&mut effect, &mut applied.effect) {
-            if collection_rows::has_delta(&payload.bytes, rows) {
-                journal.events.extend(["page logged as a delta"]);
-            }
-            bug_hooks::tamper_with_rows(*bug, state, rows);
-            if id == Some(NOT_LAST) {
-                earlier_rows.changes.append(&mut all.changes);
-                self.parts = Some((before, earlier_rows));
-                return Ok(applied);
-            }
-            journal.events.extend(earlier_rows.changes.first().map(|_| "transaction spans entries"));
-            all.changes.splice(..0, earlier_rows.changes);
+        let mut rows = applied.rows.clone();
+        if collection_rows::has_delta(&payload.bytes, &applied.rows) {
+            journal.events.extend(["page logged as a delta"]);
         }
+        bug_hooks::tamper_with_rows(*bug, state, &mut applied.rows);
+        if id == Some(NOT_LAST) {
+            earlier_rows.changes.append(&mut rows.changes);
+            self.parts = Some((before, earlier_rows));
+            return Ok(applied);
+        }
+        journal.events.extend(earlier_rows.changes.first().map(|_| "transaction spans entries"));
+        rows.changes.splice(..0, earlier_rows.changes);
+
+        // Known only to the first member that applies the entry.
+        let evaluated = id.and_then(|id| journal.proposed.remove(&u64::from_le_bytes(id)));
         if at.index > journal.changes.group(*group).applied {
-            journal.check_databases(&before, &self.keyspace.publish(), &effect);
+            let is_clear = evaluated.as_ref().is_some_and(Effects::has_clear);
+            journal.check_databases(&before, &self.keyspace.publish(), &rows, is_clear);
         }
         let after = self.keyspace.publish();
         if after.control.floors.keys().any(|database| !before.control.floors.contains_key(database))
@@ -288,14 +303,12 @@ impl StateMachine for Instrumented {
         {
             journal.events.push("flush during a migration");
         }
-        journal.changes.record(*group, at.index, (&before, &after), &effect);
-        // Known only to the first member that applies the entry.
-        let evaluated = id.and_then(|id| journal.proposed.remove(&u64::from_le_bytes(id)));
-        if let (Effect::Write(rows), Some(evaluated)) = (&effect, &evaluated) {
+        journal.changes.record(*group, at.index, (&before, &after), &rows);
+        if let Some(evaluated) = &evaluated {
             journal.events.extend(collection_rows::events(
                 state,
                 &self.keyspace,
-                rows,
+                &rows,
                 evaluated.logged.is_empty(),
             ));
         }

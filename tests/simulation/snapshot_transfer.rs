@@ -90,7 +90,10 @@ impl<M: SimMachine> Node<M> {
         // A corrupt chunk is requested again after the timeout.
         let Ok(mut decoded) = snapshot::decode(&data) else { return };
         if sys.bug == Bug::RequestIdsLost {
-            decoded.rows.changes.retain(|(row, _)| keys::kind_of(row).is_none_or(|kind| !kind.kept_on_clear));
+            decoded
+                .rows
+                .changes
+                .retain(|(row, _)| keys::kind_of(row).is_none_or(|kind| !kind.name.starts_with("session")));
         }
         let written = transfer.builder.write(&decoded.rows);
         let written = written.and_then(|()| if decoded.last { transfer.builder.finish() } else { Ok(()) });

@@ -45,7 +45,7 @@ pub fn history_limits(seed: u64, bug: Bug) -> HistoryLimits {
 /// Records that a member must retain all entries after `index` until the time `until`.
 #[derive(Clone, Copy)]
 pub struct RetentionGuarantee {
-    /// The log's generation, which changes when the log is replaced by a snapshot or a clear operation.
+    /// The log's generation, which changes when the log is replaced by a snapshot.
     generation: u32,
     /// The highest index that any member had applied when this was recorded.
     index: u64,

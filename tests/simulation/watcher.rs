@@ -372,10 +372,7 @@ impl Watcher {
             let reads = |merge: &Merge| merge.needs().iter().any(|(needed, _)| *needed == group);
             let was_read = reads(merge);
             let known = events.len();
-            let last_clear = feed.sys.journal.lock().changes.group(group).last_clear;
-            let may_clear = batch.records.iter().any(|(position, record)| {
-                position.index <= last_clear || matches!(record, FeedRecord::Flushed(_))
-            });
+            let may_clear = batch.records.iter().any(|(_, record)| matches!(record, FeedRecord::Flushed(_)));
             merge.on_batch(group, batch, events);
             match events[known..].last().map(|event| &event.kind) {
                 Some(EventKind::Reset(ResetReason::Cleared)) if may_clear => {}
@@ -430,7 +427,7 @@ impl Watcher {
                 self.mirror.check_reached(history, &awaited)?;
             }
             EventKind::Progress => {}
-            EventKind::Notification { .. } | EventKind::Cleared | EventKind::Flushed(_) => {
+            EventKind::Notification { .. } | EventKind::Flushed(_) => {
                 return Err(format!("received {:?}", event.kind));
             }
             EventKind::Reset(reason) => {

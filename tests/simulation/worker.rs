@@ -323,8 +323,7 @@ impl Node<Instrumented> {
             Ok(chunk) => reader.bytes.extend_from_slice(&chunk),
             Err(error) if error.code() == ErrorCode::Conflict => {
                 let is_leader = (process.status.role, process.status.term) == (RaftRole::Leader, reader.term);
-                let removal_expected = process.live.published.control.migrations.outgoing.is_some()
-                    || sys.counts.contains_key("clear");
+                let removal_expected = process.live.published.control.migrations.outgoing.is_some();
                 if is_leader && !removal_expected {
                     sys.fail(format!("worker {} removed a chunk that is being read", self.id));
                 }

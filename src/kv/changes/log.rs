@@ -7,7 +7,7 @@ use crate::encoding::codec::Blob;
 use crate::error::Result;
 use crate::kv;
 use crate::kv::eval::{ReadBudget, Request, Response, Snapshot, Transaction};
-use crate::kv::model::entry::{self, Change, EntryItem, FlushCause, Instruction, Mutation, Removal};
+use crate::kv::model::entry::{self, Change, EntryItem, Instruction, Mutation, Removal};
 use crate::kv::model::migrations::SourceEntry;
 use crate::kv::model::{Notification, Outcome, Reply};
 use crate::kv::types::keyspace::{KeyspaceCommand, ListQuery};
@@ -129,15 +129,7 @@ pub fn read(snapshot: &Snapshot, entries: Option<&[(u64, Bytes)]>, query: &Query
     if incarnation < query.incarnation {
         return Ok(ReadOutcome::Batch(batch));
     }
-    let Some(entries) = entries else {
-        // Clearing a group truncates its log immediately.
-        let index = snapshot.published.control.cleared_at;
-        if index == 0 || index < query.from.index {
-            return Ok(ReadOutcome::Truncated);
-        }
-        let records = vec![(FeedPosition { index, offset: 0 }, FeedRecord::Reset(ResetReason::Cleared))];
-        return Ok(ReadOutcome::Batch(RecordPage { records, next: FeedPosition::after_entry(index) }));
-    };
+    let Some(entries) = entries else { return Ok(ReadOutcome::Truncated) };
     let mut weight = 0;
     for (index, payload) in entries {
         let body = if payload.is_empty() { &[][..] } else { parse_payload(payload, entry::FORMAT)?.1 };
@@ -201,10 +193,7 @@ fn find_record<'a>(item: EntryItem<'a>, notes: &mut Notes) -> Option<Found<'a>> 
         EntryItem::Write { row, mutation, change } => {
             return Some(Found::Write { change: change?, key: keys::record_key(row)?, mutation });
         }
-        EntryItem::Instruction(Instruction::Clear) => FeedRecord::Reset(ResetReason::Cleared),
-        EntryItem::Instruction(Instruction::Flush(flush)) if flush.cause != FlushCause::Clear => {
-            FeedRecord::Flushed(flush.databases()?)
-        }
+        EntryItem::Instruction(Instruction::Flush(flush)) => FeedRecord::Flushed(flush.databases()?),
         EntryItem::Instruction(Instruction::Adopted) => FeedRecord::Reset(ResetReason::Promoted),
         EntryItem::Instruction(Instruction::Acquired { migration, source }) => {
             FeedRecord::Acquired { migration, slots: notes.moved.clone(), source }

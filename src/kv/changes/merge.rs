@@ -34,7 +34,7 @@ pub struct Merge {
     waiting: BTreeMap<u32, SourceEntry>,
     /// The entries that must be passed before [`EventKind::Synced`] is emitted.
     sync_at: Option<Vec<SourceEntry>>,
-    outlives_clears: bool,
+    outlives_flushes: bool,
 }
 
 impl Merge {
@@ -68,13 +68,12 @@ impl Merge {
     }
 
     fn at(cursor: WatchCursor) -> Merge {
-        Merge { cursor, waiting: BTreeMap::new(), sync_at: None, outlives_clears: false }
+        Merge { cursor, waiting: BTreeMap::new(), sync_at: None, outlives_flushes: false }
     }
 
-    /// Makes a clear an event instead of a reset. The records just before it may be missed, including those that
-    /// announce a new group. [`Merge::sync_at`] reveals that, because it then never completes.
-    pub fn outlive_clears(&mut self) {
-        self.outlives_clears = true;
+    /// Makes a flush an event instead of a reset.
+    pub fn outlive_flushes(&mut self) {
+        self.outlives_flushes = true;
     }
 
     /// Returns the database whose groups are followed, or `None` for all of them.
@@ -217,10 +216,7 @@ impl Merge {
             FeedRecord::Notification(notification) => {
                 return Ok(Some(EventKind::Notification { group, notification }));
             }
-            FeedRecord::Reset(ResetReason::Cleared) if self.outlives_clears => {
-                return Ok(Some(EventKind::Cleared));
-            }
-            FeedRecord::Flushed(databases) if self.outlives_clears => {
+            FeedRecord::Flushed(databases) if self.outlives_flushes => {
                 return Ok(Some(EventKind::Flushed(databases)));
             }
             FeedRecord::Flushed(_) => return Err(ResetReason::Cleared),

@@ -221,9 +221,7 @@ pub enum EventKind {
     Reset(ResetReason),
     /// A keyspace notification from `group`. Only a [complete](Filter::is_complete) feed has them.
     Notification { group: u32, notification: Arc<Notification> },
-    /// A group was cleared. Unless the merge [outlives clears](Merge::outlive_clears), that is a reset instead.
-    Cleared,
-    /// These databases were flushed. As for `Cleared`, that is usually a reset instead.
+    /// These databases were flushed. Unless the merge [outlives flushes](Merge::outlive_flushes), that is a reset instead.
     Flushed(Databases),
 }
 
@@ -236,7 +234,7 @@ impl EventKind {
             EventKind::Progress => "progress",
             EventKind::Reset(_) => "reset",
             EventKind::Notification { .. } => "notification",
-            EventKind::Cleared | EventKind::Flushed(_) => "cleared",
+            EventKind::Flushed(_) => "cleared",
         }
     }
 }

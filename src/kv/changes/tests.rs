@@ -14,9 +14,7 @@ use crate::kv::types::key::KeyCommand;
 use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::ttl::Ttl;
-use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, StateMachine as _,
-};
+use crate::replica::{BatchContext, DiskAdmission, Effort, Evaluator as _, GroupTime, StateMachine as _};
 use crate::store::doubles::{MemoryGenerations, SimDisk};
 use crate::store::log::SegmentLog;
 use crate::store::state::Generations as _;
@@ -64,18 +62,14 @@ impl Group {
         let mut response = batch.evaluate(&request, effort).unwrap();
         let payload = batch.finish().unwrap().payload.into();
         let at = crate::store::log::Position { index: self.entries.len() as u64 + 1, term: 1 };
-        match self.machine.apply(&*state, at, &payload).unwrap().effect {
-            Effect::Replace(rows) => drop(self.stores.1.replace(&rows, &mut self.stores.0).unwrap()),
-            Effect::Write(mut rows) => {
-                let mut writer = state.value_log().writer();
-                for (row, value) in &mut rows.changes {
-                    *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
-                }
-                writer.sync().unwrap();
-                writer.commit();
-                state.write(&rows).unwrap();
-            }
+        let mut rows = self.machine.apply(&*state, at, &payload).unwrap().rows;
+        let mut writer = state.value_log().writer();
+        for (row, value) in &mut rows.changes {
+            *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
         }
+        writer.sync().unwrap();
+        writer.commit();
+        state.write(&rows).unwrap();
         self.entries.push((at.index, payload.bytes));
         response.results.pop().unwrap().unwrap().into_reply()
     }
@@ -168,7 +162,7 @@ fn drain(merge: &mut Merge, groups: &[Group], mut events: Vec<Event>) -> Vec<Str
     }
     let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(3)]).into_owned();
     let describe = |event: Event| match &event.kind {
-        EventKind::Notification { .. } | EventKind::Cleared | EventKind::Flushed(_) => {
+        EventKind::Notification { .. } | EventKind::Flushed(_) => {
             unreachable!("the feed is not complete")
         }
         EventKind::Change(change) => {
@@ -226,15 +220,8 @@ fn clearing_and_promoting_end_the_feed() {
     assert_eq!(drain(&mut merge, &groups, Vec::new()), ["put a=1", "cleared"]);
     assert!(Merge::resume("c", merge.event(EventKind::Progress).cursor).is_err());
 
-    let truncated = |index| {
-        let query =
-            Query { incarnation: 1, from: FeedPosition { index, offset: 0 }, filter: None, max_value: 0 };
-        read(&groups[0].snapshot(), None, &query).unwrap()
-    };
-    assert!(
-        matches!(truncated(2), ReadOutcome::Batch(batch) if batch.records[0].1 == FeedRecord::Reset(ResetReason::Cleared))
-    );
-    assert_eq!(truncated(3), ReadOutcome::Truncated);
+    let query = Query { incarnation: 1, from: FeedPosition::after_entry(1), filter: None, max_value: 0 };
+    assert_eq!(read(&groups[0].snapshot(), None, &query).unwrap(), ReadOutcome::Truncated);
 
     let slots = SlotTable::with_single_owner(0);
     groups[0].step(Step::Adopt(Adopt { group: 0, incarnation: 2, slots, task: None, policies: Vec::new() }));
@@ -272,6 +259,7 @@ fn a_feed_depends_only_on_the_groups_that_hold_its_database() {
     let mut groups = [0, 1, 2].map(Group::new);
     migrate_slots(&mut groups, 1, 0, 1, database_slots(1));
     // The feed would end here if it read the earlier history of group 1.
+    groups[1].run(StringCommand::Set(Set::new(Key::new(1, "x".into()), Vec::new().into())));
     groups[1].run(KeyspaceCommand::Clear);
     let mut merge = Merge::start("c", &cut(&groups[..1]), false);
     groups[0].run(set("a", "1"));

@@ -20,7 +20,6 @@ use crate::store::keys::{self, RowKind, RowRange, SlotSource};
 use crate::store::scratch::ScratchState;
 use crate::store::state::{View, WriteBatch};
 use serde::{Deserialize, Serialize};
-use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -316,23 +315,10 @@ impl Replay {
         let mut batch = WriteBatch::default();
         let mut is_complete = payload.is_empty();
         for item in items(payload)? {
-            match item? {
-                EntryItem::Write { row, mutation, .. } => {
-                    is_complete |= row == keys::COUNTERS_ROW;
-                    if self.needs(row) {
-                        batch.changes.push((row.to_vec(), self.contents(row, mutation)?));
-                    }
-                }
-                EntryItem::Instruction(Instruction::Clear) => {
-                    batch = initial_rows(&SlotTable::default())?;
-                    // Of the rows that a clear keeps, an export reads only these.
-                    self.rows.state().scan(keys::CATALOGS.0, keys::CATALOGS.1, &mut |row, value| {
-                        batch.put(row.to_vec(), value.to_vec());
-                        ControlFlow::Continue(())
-                    })?;
-                    self.rows.clear()?;
-                }
-                EntryItem::Transaction | EntryItem::Instruction(_) => {}
+            let EntryItem::Write { row, mutation, .. } = item? else { continue };
+            is_complete |= row == keys::COUNTERS_ROW;
+            if self.needs(row) {
+                batch.changes.push((row.to_vec(), self.contents(row, mutation)?));
             }
         }
         if is_complete {

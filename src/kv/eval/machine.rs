@@ -17,8 +17,8 @@ use crate::kv::txn::{Config, DeletionHistory, Environment, ExpiryCursors, Publis
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::replica::{
-    Account, Applied, BatchContext, DigestInstruction, Effect, GroupTime, Payload, RequestClass,
-    StateMachine, Ticket, parse_payload,
+    Account, Applied, BatchContext, DigestInstruction, GroupTime, Payload, RequestClass, StateMachine,
+    Ticket, parse_payload,
 };
 use crate::store::log::Position;
 use crate::store::record::ValuePointer;
@@ -27,7 +27,6 @@ use crate::store::{keys, record};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::ControlFlow;
 use std::sync::{Arc, OnceLock};
 
 /// How often cleanup runs, in milliseconds. A run that finds nothing to do does not write to the log.
@@ -205,13 +204,11 @@ impl StateMachine for Keyspace {
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
         let body =
             if payload.bytes.is_empty() { &[][..] } else { parse_payload(&payload.bytes, entry::FORMAT)?.1 };
-        let before = self.applied.counters;
         let was_frozen = self.applied.control.migrations.has_frozen_slots();
         let locks_before = self.applied.control.locks.len();
 
         // Collect the rows of the entry, and keep the state in memory in step with them.
         let mut rows = state::WriteBatch::default();
-        let mut cleared = false;
         let mut slots_changed = false;
         let mut needs_compaction = false;
         let mut digest = None;
@@ -238,13 +235,6 @@ impl StateMachine for Keyspace {
                     slots_changed |= self.refresh(row, value.as_deref())?;
                     rows.changes.push((row.to_vec(), value));
                 }
-                EntryItem::Instruction(Instruction::Clear) => {
-                    rows = rows_kept_on_clear(state)?;
-                    cleared = true;
-                    self.key_counts = KeyCounts::default();
-                    self.applied.databases = Default::default();
-                    self.hints.deletions.raise_floor(before.version);
-                }
                 EntryItem::Instruction(Instruction::Digest { id, members }) => {
                     digest = Some(DigestInstruction { id, members })
                 }
@@ -268,7 +258,7 @@ impl StateMachine for Keyspace {
             self.hints.deletions.raise_floor(self.applied.counters.version);
         }
         // Waiters are released if their slot is no longer served, or their consumer group is gone.
-        if cleared || slots_changed || !was_frozen && self.applied.control.migrations.has_frozen_slots() {
+        if slots_changed || !was_frozen && self.applied.control.migrations.has_frozen_slots() {
             self.hints.waiters.signal_all();
         }
         // Reset the cursors if they may have skipped rows of slots that are now served, or no longer locked.
@@ -282,11 +272,7 @@ impl StateMachine for Keyspace {
         self.applied.counters.term = at.term;
         self.pending.advance(at);
         rows.put(keys::COUNTERS_ROW.to_vec(), self.applied.counters.encode());
-        Ok(Applied {
-            effect: if cleared { Effect::Replace(rows) } else { Effect::Write(rows) },
-            digest,
-            needs_compaction,
-        })
+        Ok(Applied { rows, digest, needs_compaction })
     }
 
     fn due(&self, clock: u64) -> Vec<Request> {
@@ -412,17 +398,6 @@ fn materialize(
         Mutation::LinkValue { header, source } => linked_record(header, source, state.get(source)?)?,
         Mutation::Patch(patch) => delta::apply(state.get(row)?.as_deref(), patch)?,
     }))
-}
-
-fn rows_kept_on_clear(state: &dyn State) -> Result<state::WriteBatch> {
-    let mut rows = state::WriteBatch::default();
-    for (from, to) in keys::ranges(|kind| kind.kept_on_clear) {
-        state.scan(from, to, &mut |row, value| {
-            rows.put(row.to_vec(), value.to_vec());
-            ControlFlow::Continue(())
-        })?;
-    }
-    Ok(rows)
 }
 
 /// A consistent view of a group's keyspace at one applied index.

@@ -14,12 +14,10 @@ use std::collections::BTreeMap;
 /// The first byte of the encoded row.
 const FORMAT: u8 = 7;
 
-/// A group's migrations, its last clear, its locks, the policies of databases, and the hold of its archiver.
+/// A group's migrations, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlState {
     pub migrations: Migrations,
-    /// The index of the entry that last cleared the group, or 0.
-    pub cleared_at: u64,
     /// No two of them share a database.
     pub locks: Vec<Lock>,
     /// The last lock of each database, if it was completed.

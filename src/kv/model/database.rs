@@ -9,7 +9,7 @@ const MAX_HEADROOM_BYTES: u64 = 1 << 20;
 /// A database may have this many bytes of garbage even if its limit is lower.
 const MIN_GARBAGE_BYTES: u64 = 16 << 20;
 
-/// The replicated state of a database that has a policy. It survives a clear, and migrates with the database.
+/// The replicated state of a database that has a policy. It migrates with the database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseState {
     pub policy: DatabasePolicy,

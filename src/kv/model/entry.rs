@@ -103,8 +103,6 @@ pub struct UndoTag {
 /// An effect other than a row change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Instruction {
-    /// Removes all rows except those that are preserved across a clear and those that this entry writes.
-    Clear,
     /// Makes these members compute a digest of their rows.
     Digest { id: u64, members: Vec<u64> },
     /// Many rows were deleted, so their space should be reclaimed soon.
@@ -164,7 +162,7 @@ pub enum FlushCause {
     Flush,
     /// `catstore database drop`.
     Drop,
-    /// `catstore clear`. An [`Instruction::Clear`] follows.
+    /// `catstore clear`, or a restore that starts again.
     Clear,
 }
 

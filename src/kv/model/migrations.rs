@@ -216,14 +216,6 @@ impl Migrations {
         !self.purge.is_empty() || self.outbox_start < self.first_needed_change()
     }
 
-    /// Records that no rows remain to be purged, because the group has been cleared.
-    pub fn mark_purged(&mut self) {
-        self.purge = SlotSet::default();
-        self.purge_cursor = Vec::new();
-        self.purged_bytes = 0;
-        self.outbox_start = self.outbox_end;
-    }
-
     /// Returns the number of the first outbox entry that is still needed. Earlier ones belong to finished
     /// migrations.
     pub fn first_needed_change(&self) -> u64 {

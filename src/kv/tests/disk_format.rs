@@ -218,7 +218,6 @@ fn keyspace() -> Vec<String> {
 fn samples() -> Vec<String> {
     let mut lines = vec!["\n## Instructions".to_owned()];
     for instruction in [
-        Instruction::Clear,
         Instruction::Digest { id: 1, members: vec![2, 3] },
         Instruction::Acquired { migration: 1, source: SourceEntry { group: 2, incarnation: 3, index: 4 } },
     ] {

@@ -15,7 +15,7 @@ use crate::encoding::codec::Blob;
 use crate::error::{ErrorCode, Result};
 use crate::kv::model::{KeyCount, entry};
 use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, Payload, StateMachine as _,
+    BatchContext, DiskAdmission, Effort, Evaluator as _, GroupTime, Payload, StateMachine as _,
 };
 use crate::store::data_dir::FreeSpace;
 use crate::store::doubles::{MemoryGenerations, SimDisk};
@@ -37,7 +37,8 @@ type Rows = BTreeMap<Vec<u8>, Vec<u8>>;
 /// A single replica without Raft.
 struct Group {
     machine: Keyspace,
-    log: SegmentLog,
+    /// The disk stays open for as long as its log does.
+    _log: SegmentLog,
     generations: MemoryGenerations,
     clock: u64,
     term: u64,
@@ -56,7 +57,7 @@ impl Group {
         let (log, generations) = SimDisk::new(1, ConfState::default(), &rows).open();
         let machine = Keyspace::load(&*generations.live(), &config).unwrap();
         let space = DiskAdmission::default();
-        Group { machine, log, generations, clock: 1_000_000, term: 1, space, entry_bytes: 0 }
+        Group { machine, _log: log, generations, clock: 1_000_000, term: 1, space, entry_bytes: 0 }
     }
 
     fn snapshot(&self) -> Snapshot {
@@ -82,19 +83,15 @@ impl Group {
     fn apply(&mut self, payload: Payload) {
         let state = self.generations.live();
         let at = Position { index: self.machine.position().index + 1, term: self.term };
-        match self.machine.apply(&*state, at, &payload).unwrap().effect {
-            Effect::Replace(rows) => drop(self.generations.replace(&rows, &mut self.log).unwrap()),
-            Effect::Write(mut rows) => {
-                // In production, large values stay in the Raft log.
-                let mut writer = state.value_log().writer();
-                for (row, value) in &mut rows.changes {
-                    *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
-                }
-                writer.sync().unwrap();
-                writer.commit();
-                state.write(&rows).unwrap();
-            }
+        let mut rows = self.machine.apply(&*state, at, &payload).unwrap().rows;
+        // In production, large values stay in the Raft log.
+        let mut writer = state.value_log().writer();
+        for (row, value) in &mut rows.changes {
+            *value = value.as_ref().map(|value| writer.separate(row, value).unwrap().into_owned());
         }
+        writer.sync().unwrap();
+        writer.commit();
+        state.write(&rows).unwrap();
     }
 
     fn submit(&mut self, request: &Request) -> Response {

@@ -35,7 +35,7 @@ pub use published::{Published, head};
 pub use reclaim::expiry::ExpiryCursors;
 pub use records::{KeyEntry, is_expired, store_plain};
 
-use super::model::entry::{Change, Flush, FlushCause, Instruction};
+use super::model::entry::{Change, Instruction};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
     ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, KeyCount, Message, Notification,
@@ -725,32 +725,6 @@ impl<'a> Txn<'a> {
         self.grows = grows;
         self.is_refused_when_full = is_refused_when_full;
         result
-    }
-
-    /// Removes all keys and uploads. Reads do not reflect this, so it must be the last command of its batch.
-    pub fn clear(&mut self) {
-        let index = self.counters().index;
-        *self.counters_mut() = Counters {
-            version: self.counters().version + 1,
-            keys: 0,
-            bytes: 0,
-            expiring: 0,
-            unreferenced: 0,
-            unreferenced_bytes: 0,
-            ..*self.counters()
-        };
-        self.migrations_mut().mark_purged();
-        self.control_mut().cleared_at = index + 1;
-        self.control_mut().floors.clear();
-        let counts = self.database_counts();
-        let removed = counts.iter().map(|(database, count)| (database, count.keys.unsigned_abs()));
-        self.push_instruction(Instruction::Flush(Box::new(Flush {
-            cause: FlushCause::Clear,
-            counts: removed.filter(|(_, keys)| *keys > 0).collect(),
-            slots: self.slots().assigned_slots(),
-            version: self.counters().version,
-        })));
-        self.push_instruction(Instruction::Clear);
     }
 
     /// Returns whether half of the budget has been spent, in which case a resumable step should stop.

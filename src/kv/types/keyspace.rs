@@ -43,7 +43,7 @@ pub enum KeyspaceCommand {
     Flush(Box<FlushQuery>),
     /// A flush in `MULTI` or a script. Like `Flush`, but needs all of the databases in one group, and replies `OK`.
     FlushWhole(Databases),
-    /// Removes all keys and uploads. Replies like `Count`, with the keys that were removed.
+    /// Flushes every database of the group, unless it takes part in a migration. Replies like `Flush`.
     Clear,
     /// Replies with [`Reply::Head`], the current position from which a watch can start.
     Head,
@@ -123,8 +123,8 @@ impl KeyspaceCommand {
             | Self::FlushWhole(_)
             | Self::Hold(_)
             | Self::ListUploads(_)
-            | Self::AbortUploads(..) => false,
-            Self::Clear => true,
+            | Self::AbortUploads(..)
+            | Self::Clear => false,
             Self::Restore(command) => !command.is_read(),
         }
     }
@@ -154,7 +154,7 @@ impl KeyspaceCommand {
             Self::Flush(query) => {
                 let before = counts(txn);
                 if let Some(databases) = Databases::of(query.select(&txn.slots().assigned_slots())) {
-                    flush(txn, databases)?;
+                    flush(txn, databases, FlushCause::Flush)?;
                 }
                 Ok(before)
             }
@@ -169,7 +169,7 @@ impl KeyspaceCommand {
                         checked => checked?,
                     }
                 }
-                flush(txn, *databases).map(|()| Reply::Ok)
+                flush(txn, *databases, FlushCause::Flush).map(|()| Reply::Ok)
             }
             Self::Clear => clear(txn),
             Self::ArchiveTime => Ok(txn
@@ -331,9 +331,10 @@ fn check_writable(txn: &Txn<'_>, databases: Databases) -> Result<(), Failure> {
     txn.check_unfrozen(&databases.slots())
 }
 
-fn flush(txn: &mut Txn<'_>, databases: Databases) -> Result<(), Failure> {
+/// Removes the keys and the unfinished uploads that this group has of `databases`.
+fn flush(txn: &mut Txn<'_>, databases: Databases, cause: FlushCause) -> Result<(), Failure> {
     check_writable(txn, databases)?;
-    txn.flush(databases.iter(), FlushCause::Flush)?;
+    txn.flush(databases.iter(), cause)?;
     for database in databases.iter() {
         if txn.count_of(database).uploading == 0 {
             continue;
@@ -378,6 +379,7 @@ fn uploads_reply(txn: &mut Txn<'_>, uploads: Vec<FoundUpload>) -> Result<Reply, 
     Ok(reply)
 }
 
+/// Executes [`KeyspaceCommand::Clear`]. During a migration, it would be unclear which keys are the group's.
 pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
     check_unlocked(txn, Databases::ALL)?;
     if let Some(id) = txn.migrations().active_id() {
@@ -389,6 +391,6 @@ pub(super) fn clear(txn: &mut Txn<'_>) -> Result<Reply, Failure> {
             .into());
     }
     let removed = counts(txn);
-    txn.clear();
+    flush(txn, Databases::ALL, FlushCause::Clear)?;
     Ok(removed)
 }

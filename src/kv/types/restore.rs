@@ -33,6 +33,8 @@ pub struct GroupSummary {
     /// The version of the last write.
     pub version: u64,
     pub keys: u64,
+    /// The bytes of flushed and deleted values that cleanup has yet to remove.
+    pub garbage_bytes: u64,
 }
 
 impl RestoreCommand {
@@ -65,8 +67,13 @@ impl RestoreCommand {
         let current = txn.counters().version;
         match *self {
             Self::Describe { .. } => {
-                let keys = txn.database_counts().total().keys.unsigned_abs();
-                let summary = GroupSummary { slots: txn.slots().assigned_slots(), version: current, keys };
+                let total = txn.database_counts().total();
+                let summary = GroupSummary {
+                    slots: txn.slots().assigned_slots(),
+                    version: current,
+                    keys: total.keys.unsigned_abs(),
+                    garbage_bytes: total.garbage.unsigned_abs(),
+                };
                 return txn.bulk(codec::encode(&summary).map_err(encoding_error)?.into());
             }
             Self::RaiseVersion { version, .. } => {

@@ -7,8 +7,8 @@ use crate::cluster::membership::{DesiredMembership, desired_master_membership};
 use crate::cluster::topology::{Topology, TopologyCommand, TopologyReply};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::{
-    Applied, BatchContext, DiskAdmission, Effect, Effort, Evaluator, Payload, Proposal, RequestClass,
-    StateMachine, begin_payload, parse_payload,
+    Applied, BatchContext, DiskAdmission, Effort, Evaluator, Payload, Proposal, RequestClass, StateMachine,
+    begin_payload, parse_payload,
 };
 use crate::store::keys;
 use crate::store::log::Position;
@@ -135,7 +135,7 @@ impl StateMachine for TopologyMachine {
         }
         self.position = at;
         rows.put(keys::COUNTERS_ROW.to_vec(), encode_counters(self.position, self.clock));
-        Ok(Applied { effect: Effect::Write(rows), digest: None, needs_compaction: false })
+        Ok(Applied { rows, digest: None, needs_compaction: false })
     }
 
     fn desired_membership(&self) -> Option<DesiredMembership> {

@@ -133,8 +133,8 @@ impl Push {
         Ok(Watcher::new(self, caller, (filter, values), start, key, is_resumed, admission))
     }
 
-    /// Starts a watch of every key and notification in `database`, or in all databases, which continues when a group is
-    /// cleared or out of reach. It may include events of other databases.
+    /// Starts a watch of every key and notification in `database`, or in all databases, which continues after a flush
+    /// and while a group is out of reach. It may include events of other databases.
     pub(super) async fn watch_everything(
         self: &Arc<Self>,
         database: Option<u8>,
@@ -143,7 +143,7 @@ impl Push {
         let (cluster, key) = self.cursor_identity()?;
         let caller = Caller::admin();
         let mut merge = Merge::start(&cluster, &self.take_cut(&caller, database, timeout).await?, false);
-        merge.outlive_clears();
+        merge.outlive_flushes();
         let filter =
             Filter { is_complete: true, ..Filter::prefix(database.map(database_prefix).unwrap_or_default()) };
         let admission = pools::WATCHERS.empty(caller.tenant());

@@ -108,7 +108,7 @@ impl History {
     }
 
     /// Like [`History::expired`], but disregards the watchers.
-    pub fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
+    fn expired_for_archiver(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
         let Some(archived) = archived else { return u64::MAX };
         if self.is_short && History::beyond(log, MAX_LOG_BYTES_WHEN_SHORT) > log.truncated().index {
             return u64::MAX;

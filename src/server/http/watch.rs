@@ -213,11 +213,9 @@ fn encode(event: &Event, key: &CursorKey, database: Namespace, mut slice: Vec<u8
             serde_json::to_writer(&mut slice, &WatchReset { reason: reason.as_str().to_owned() })
         }
         // An `EventSource` ignores events without data.
-        EventKind::Synced
-        | EventKind::Progress
-        | EventKind::Notification { .. }
-        | EventKind::Cleared
-        | EventKind::Flushed(_) => serde_json::to_writer(&mut slice, &serde_json::Map::new()),
+        EventKind::Synced | EventKind::Progress | EventKind::Notification { .. } | EventKind::Flushed(_) => {
+            serde_json::to_writer(&mut slice, &serde_json::Map::new())
+        }
     };
     slice.extend_from_slice(b"\n\n");
     slice

@@ -6,7 +6,7 @@
 //! - `/dev/null` accepts writes but fails `fsync`.
 //! - `/proc/self/mem` fails reads at low offsets, which are never mapped.
 
-use super::{create, entries, install, leveldb_context, open};
+use super::{create, entries, install, leveldb_context, open, replace};
 use crate::error::ErrorCode;
 use crate::store::disk::SystemDisk;
 use crate::store::generation::{LevelDbBuilder, LevelDbGenerations};
@@ -184,7 +184,7 @@ fn failed_replace_keeps_the_old_generation() {
     // Block the next generation's directory with a file.
     let next = dir.path().join("state/000002");
     fs::write(&next, "").unwrap();
-    assert!(generations.replace(&rows("b", "2"), &mut log).is_err());
+    assert!(replace(&mut generations, &rows("b", "2"), &mut log).is_err());
     assert_eq!(generations.live().get(b"a").unwrap().as_deref(), Some(&b"1"[..]));
     generations.close(Duration::from_secs(60)).unwrap();
     fs::remove_file(next).unwrap();

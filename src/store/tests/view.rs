@@ -1,6 +1,6 @@
 //! Point-in-time views and generations built from snapshots, on both LevelDB and the in-memory state.
 
-use super::{create, eventually, install, on_both_backends, open, rows, scan, strings};
+use super::{create, eventually, install, on_both_backends, open, replace, rows, scan, strings};
 use crate::error::{ErrorCode, Result};
 use crate::store::doubles::{SeededRng, SimDisk};
 use crate::store::keys;
@@ -60,7 +60,7 @@ fn view_is_unaffected_by_later_writes_flushes_and_installs() {
         let later = state.view().unwrap();
         state.flush().unwrap();
         state.write(&rows(&[("a", None)])).unwrap();
-        generations.replace(&rows(&[("n", Some("new"))]), &mut log).unwrap();
+        replace(&mut generations, &rows(&[("n", Some("new"))]), &mut log).unwrap();
         drop(state);
         let built = fill(generations.begin().unwrap(), 7, "newer");
         install((&mut log, &mut generations), built, 7).unwrap();
@@ -274,7 +274,7 @@ fn digest_depends_only_on_the_rows() {
         let mut all_rows = WriteBatch::default();
         model.iter().for_each(|(row, value)| all_rows.put(row.clone(), value.clone()));
         let (mut log, mut generations) = second.open();
-        generations.replace(&all_rows, &mut log).unwrap();
+        replace(&mut generations, &all_rows, &mut log).unwrap();
         assert_eq!(expected, second.digest());
     }
     let distinct: std::collections::BTreeSet<u64> = digests.values().copied().collect();

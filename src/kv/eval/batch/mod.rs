@@ -273,11 +273,10 @@ impl<'a> Batch<'a> {
             append(&keys::key_count(slot), (count != KeyCount::default()).then_some(value))?;
         }
         let applied = self.environment.applied;
-        let cleared = self.overlay.instructions.contains(&Instruction::Clear);
-        if cleared || *self.state.slots != *applied.slots {
+        if *self.state.slots != *applied.slots {
             append(&keys::SLOTS_ROW, Some(&encode_slots(&self.state.slots)?))?;
         }
-        if cleared || *self.state.control != *applied.control {
+        if *self.state.control != *applied.control {
             append(&keys::CONTROL_ROW, Some(&self.state.control.encode()?))?;
         }
         let counters = &mut self.state.counters;
@@ -602,9 +601,8 @@ impl Evaluator<Keyspace> for Batch<'_> {
         self.append_derived_rows(&mut payload)?;
         self.hints.expected_entry_bytes = payload.len().min(MAX_PREALLOCATED_BYTES);
         let (_, body) = parse_payload(&payload, entry::FORMAT)?;
-        let is_divisible = self.is_long && !self.overlay.instructions.contains(&Instruction::Clear);
         let part_bytes = self.environment.applied.config.part_bytes;
-        let cuts = if is_divisible { entry::cuts(body, part_bytes)? } else { Vec::new() };
+        let cuts = if self.is_long { entry::cuts(body, part_bytes)? } else { Vec::new() };
         Ok(Proposal { payload, must_log: true, may_look_ahead: self.changes_only_rows(), cuts })
     }
 }

@@ -12,9 +12,7 @@ use crate::kv::types::internal::InternalCommand;
 use crate::kv::types::key::KeyCommand;
 use crate::kv::types::string::{Set, StringCommand};
 use crate::kv::types::ttl::Ttl;
-use crate::replica::{
-    BatchContext, DiskAdmission, Effect, Effort, Evaluator as _, GroupTime, StateMachine as _,
-};
+use crate::replica::{BatchContext, DiskAdmission, Effort, Evaluator as _, GroupTime, StateMachine as _};
 use crate::store::doubles::empty_value_log;
 use crate::store::keys;
 use crate::store::log::Position;
@@ -162,13 +160,8 @@ impl Group {
 
     fn apply(&mut self, payload: Vec<u8>) {
         let at = Position { index: self.machine.position().index + 1, term: 1 };
-        match self.machine.apply(&self.rows, at, &payload.into()).unwrap().effect {
-            Effect::Write(batch) => self.rows.write(&batch).unwrap(),
-            Effect::Replace(batch) => {
-                self.rows.0.lock().clear();
-                self.rows.write(&batch).unwrap();
-            }
-        }
+        let applied = self.machine.apply(&self.rows, at, &payload.into()).unwrap();
+        self.rows.write(&applied.rows).unwrap();
         // The cached state must match the rows.
         let cached = self.published();
         self.machine = Keyspace::load(&self.rows, &Config::default()).unwrap();

@@ -37,8 +37,7 @@ pub struct ReceiptId {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum StoredResults {
     Inline(Blob),
-    /// In `count` rows. Clearing the group deletes them. If they count against the budget of a database, `charge` has that
-    /// database and their size.
+    /// In `count` rows. If they count against the budget of a database, `charge` has that database and their size.
     Parts {
         count: u32,
         charge: Option<(u8, u32)>,

@@ -30,7 +30,7 @@ pub const MAX_LISTED_NAME_LEN: usize = 256;
 /// # Errors
 ///
 /// - [`ErrorCode::Repairing`] or [`ErrorCode::ValueUnrecoverable`] if the chunk is corrupt.
-/// - [`ErrorCode::Conflict`] if the chunk was deleted by another leader, a migration or a clear operation.
+/// - [`ErrorCode::Conflict`] if the chunk was deleted by another leader or a migration.
 /// - [`ErrorCode::Corrupt`] or [`ErrorCode::StorageFailure`] if the store has failed.
 pub fn read_chunk(
     view: &dyn View,

@@ -7,7 +7,7 @@
 
 use super::{DigestTask, Member, Pending, Task};
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::machine::{Applied, DigestInstruction, Effect, Payload, StateMachine};
+use crate::replica::machine::{Applied, DigestInstruction, Payload, StateMachine};
 use crate::replica::raft::change::decode_change;
 use crate::replica::raft::churn::Churn;
 use crate::store::log::{Position, RaftLog};
@@ -186,8 +186,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                     read.finish().map_err(|error| unreadable().cause(error))?.pop().ok_or_else(unreadable)?;
                 entry_bytes += bytes.len();
                 let applied = machine.apply(&*state, last, &Payload { bytes, pointer })?;
-                let Effect::Write(batch) = applied.effect else { return Err(unreadable()) };
-                rows.changes.extend(batch.changes);
+                rows.changes.extend(applied.rows.changes);
                 needs_compaction |= applied.needs_compaction;
             }
             let mut churn = Churn::default();
@@ -205,8 +204,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.snapshot = None;
         let at = Position { index: entry.index, term: entry.term };
 
-        // Let the state machine derive the effect of the entry. It sees a membership change as an empty entry.
-        let Applied { effect, digest, needs_compaction } = match entry.get_entry_type() {
+        // Let the state machine derive the rows of the entry. It sees a membership change as an empty entry.
+        let Applied { mut rows, digest, needs_compaction } = match entry.get_entry_type() {
             EntryType::EntryNormal => {
                 let payload =
                     Payload { bytes: entry.data.clone(), pointer: self.core.log().data_pointer(entry.index) };
@@ -219,28 +218,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             }
         };
 
-        // Store the effect, in the current generation or as a new one.
-        match effect {
-            Effect::Write(mut batch) => {
-                // A term begins with an empty entry, which takes this path.
-                self.lineage.extend(at, &mut batch);
-                self.unflushed += replay_cost(entry.data.len(), &batch);
-                self.churn.record(entry.data.len(), &batch);
-                self.state.write_owned(batch)?;
-                self.core.applied(now, at);
-            }
-            Effect::Replace(rows) => {
-                let replaced = self.generations.replace(&rows, self.core.log_mut())?;
-                self.state = self.config.with_memtable(replaced, self.core.log(), at.index);
-                self.core.applied(now, at);
-                // A new generation is durable when it goes live, so the log can be truncated immediately.
-                self.honor_claims(now);
-                self.replicated = entry.index;
-                let archived = self.history.expired_for_archiver(self.core.log(), self.machine.archived());
-                self.core.truncate_log(self.replicated.min(archived))?;
-                self.unflushed = 0;
-            }
-        }
+        // A term begins with an empty entry, which takes this path.
+        self.lineage.extend(at, &mut rows);
+        self.unflushed += replay_cost(entry.data.len(), &rows);
+        self.churn.record(entry.data.len(), &rows);
+        self.state.write_owned(rows)?;
+        self.core.applied(now, at);
 
         // Members compare their digests, so each takes its view at exactly this entry.
         if let Some(DigestInstruction { id, members }) = digest

@@ -129,7 +129,7 @@ fn exclusive_requests_run_alone_and_alternate_with_clients() {
     let mut queue = Queue::new(QueueLimits::default());
     let exclusive = RequestClass { exclusive: true, ..flow(0) };
     push(&mut queue, 1, put("A"), flow(0));
-    push(&mut queue, 2, Request::Clear, exclusive);
+    push(&mut queue, 2, put("B"), exclusive);
     for ticket in [3, 4] {
         push(&mut queue, ticket, put("A"), RequestClass { internal: true, ..exclusive });
     }

@@ -270,10 +270,9 @@ fn full_disk_cancels_a_snapshot_transfer() {
 #[test]
 fn corruption_in_a_replaced_generation_is_ignored() {
     let inbox = start_on(&disk(), unlimited_space());
-    execute(&inbox, put("before")).unwrap();
     let shared = &inbox.shared;
-    let old = shared.snapshot().unwrap().state.clone();
-    execute(&inbox, Request::Clear).unwrap();
+    let (_, other_generations) = disk().open();
+    let old = other_generations.live();
     let corruption = Error::new(ErrorCode::Corrupt, "a row");
     assert!(!shared.fail_if_live(&old, &corruption));
     assert!(execute(&inbox, put("after")).is_ok() && shared.failure().is_none());
