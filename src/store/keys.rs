@@ -25,7 +25,6 @@
 //! | expiry | `08`, database u8, milliseconds u64, user key | empty |
 //! | session age | `0a`, clock u64, session ID | empty |
 //! | outbox | `0b`, sequence number u64 | the row that changed |
-//! | fence | `0c` | empty; keeps scans of the preceding kinds from running into deleted elements |
 //! | member | `0d`, slot u16, table u64, subkey | a record that holds the value of a hash field |
 //! | member index | `0e`, slot u16, table u64, subkey | a small value that the data type defines |
 //! | page | `0f`, slot u16, tree u64, number u48 | a page of a tree |
@@ -53,7 +52,6 @@ const SESSION: u8 = 7;
 const EXPIRY: u8 = 8;
 const SESSION_AGE: u8 = 10;
 const OUTBOX: u8 = 11;
-const FENCE: u8 = 12;
 const MEMBER: u8 = 13;
 const MEMBER_INDEX: u8 = 14;
 const PAGE: u8 = 15;
@@ -77,8 +75,6 @@ pub const TOPOLOGY_ROW: [u8; 2] = [META, b'd'];
 pub const LINEAGE_ROW: [u8; 2] = [META, b'l'];
 /// The row that holds the group's migrations, policies, locks and archive hold.
 pub const CONTROL_ROW: [u8; 2] = [META, b'v'];
-/// An empty row that always exists in a keyspace.
-pub const FENCE_ROW: [u8; 1] = [FENCE];
 /// A local row, written with fsync after a flush to verify that LevelDB still accepts writes.
 pub const FLUSH_ROW: [u8; 2] = [META, b'm'];
 
@@ -173,7 +169,7 @@ macro_rules! prefixed {
 
 /// Every kind of row, in key order. Value-log GC, migration, purging and digests select their
 /// rows from this table, so a new kind needs only an entry here.
-pub static ROW_KINDS: [RowKind; 28] = [
+pub static ROW_KINDS: [RowKind; 27] = [
     RowKind::group("counters", prefixed!(META, COUNTERS_ROW[1])),
     RowKind::group("topology", prefixed!(META, TOPOLOGY_ROW[1])),
     RowKind::group("catalog stamp", prefixed!(META, CATALOG_STAMP)),
@@ -195,7 +191,6 @@ pub static ROW_KINDS: [RowKind; 28] = [
     RowKind { slot: SlotSource::UserKey, ..RowKind::group("expiry", prefixed!(EXPIRY)) },
     RowKind::group("session age", prefixed!(SESSION_AGE)),
     RowKind::group("outbox", prefixed!(OUTBOX)),
-    RowKind::group("fence", prefixed!(FENCE)),
     RowKind::data("member", prefixed!(MEMBER), SlotSource::RowKey),
     RowKind::slotted("member index", prefixed!(MEMBER_INDEX), SlotSource::RowKey),
     RowKind::slotted("page", prefixed!(PAGE), SlotSource::RowKey),
@@ -402,7 +397,8 @@ pub fn subkey_len(row: &[u8]) -> u64 {
         .map_or((row.len() - MEMBER_PREFIX_LEN) as u64, |(_, tail)| MAX_INLINE_SUBKEY_LEN as u64 + tail)
 }
 
-/// Returns the row that follows all members of table `id`: the empty subkey of the next ID.
+/// Returns the row that follows all members of table `id`: the empty subkey of the next ID. If the index lacks this row, it
+/// has none of the table, so a scan of a new collection needs no seek.
 pub fn guard(space: Space, slot: u16, id: u64) -> Vec<u8> {
     member(space, slot, id.saturating_add(1), &[])
 }
@@ -717,7 +713,6 @@ mod tests {
             expiry(1, b"k"),
             session_age(1, &id),
             outbox(1),
-            FENCE_ROW.to_vec(),
             member(Space::Values, 259, 1, b"a"),
             member(Space::Index, 259, 1, b"a"),
             page(259, 1, 2).to_vec(),

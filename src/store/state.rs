@@ -244,7 +244,7 @@ pub trait View: Send + Sync {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
     /// Like [`View::scan`], for a range that ends at a *guard*: a row that is written no later than any row of the
-    /// range, and exists for as long as they do. Such a scan never steps over deleted rows outside of its range.
+    /// range, and exists for as long as they do. While the guard is only in the write buffer, so is the range.
     fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         self.scan(from, guard, visit)
     }

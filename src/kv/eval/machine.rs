@@ -44,7 +44,6 @@ pub fn initial_rows(slots: &SlotTable) -> Result<state::WriteBatch> {
     let mut rows = state::WriteBatch::default();
     rows.put(keys::COUNTERS_ROW.to_vec(), Counters::default().encode());
     rows.put(keys::SLOTS_ROW.to_vec(), encode_slots(slots)?);
-    rows.put(keys::FENCE_ROW.to_vec(), Vec::new());
     Ok(rows)
 }
 

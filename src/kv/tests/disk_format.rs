@@ -61,9 +61,8 @@ impl Transcript {
 
     fn record_rows(&mut self) {
         let mut rows = self.group.rows();
-        for row in [&keys::COUNTERS_ROW[..], &keys::FENCE_ROW] {
-            rows.insert(row.to_vec(), self.group.generations.live().get(row).unwrap().unwrap());
-        }
+        let counters = self.group.generations.live().get(&keys::COUNTERS_ROW).unwrap().unwrap();
+        rows.insert(keys::COUNTERS_ROW.to_vec(), counters);
         for (row, value) in rows.iter().filter(|(row, value)| self.rows.get(*row) != Some(value)) {
             let kind = keys::kind_of(row).unwrap().name;
             self.seen_kinds.insert(kind);

@@ -172,7 +172,7 @@ impl Group {
             ControlFlow::Continue(())
         };
         state.scan(keys::ALL.0, keys::ALL.1, &mut visit).unwrap();
-        rows.retain(|row, _| *row != keys::COUNTERS_ROW && *row != keys::FENCE_ROW);
+        rows.retain(|row, _| *row != keys::COUNTERS_ROW);
         rows
     }
 

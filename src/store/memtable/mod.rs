@@ -435,7 +435,7 @@ impl View for MemtableView {
     }
 
     fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        // If the base lacks the guard, its iterator would run on to whichever row comes next.
+        // If the base lacks the guard, it has no row of the range, and a seek would be wasted.
         let is_new = self.memtable.state.is_definitely_absent(guard) && self.is_recent()
             || self.layers.get(guard, *self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
         self.merge(from, guard, is_new, visit)
