@@ -1,5 +1,7 @@
 //! What a group's log says about a database, and which writes its size limit admits.
 
+mod stored_policy;
+
 use super::counters::KeyCount;
 use crate::api::{DatabasePolicy, Eviction};
 use serde::{Deserialize, Serialize};
@@ -12,6 +14,7 @@ const MIN_GARBAGE_BYTES: u64 = 16 << 20;
 /// The replicated state of a database that has a policy. It migrates with the database.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseState {
+    #[serde(with = "stored_policy")]
     pub policy: DatabasePolicy,
     /// The bytes by which a lowered limit, a restore, an import or one large write has left the database above its limit.
     /// They do not count against the writers of a cache or the headroom. Cleanup lowers this as the database shrinks.
