@@ -5,6 +5,8 @@
 //! 2. Once all support the next one, each marks its data directory with it, which older binaries then refuse, and registers
 //!    again.
 //! 3. Once all directories are marked, the masters raise the cluster version.
+//! 4. The leader of each group records the new version in the group's log. From that entry on, the state machine may write the
+//!    new rows and entries.
 //!
 //! The masters take steps 2 and 3 only while every group is healthy. A drained node may still vote until then.
 //!

@@ -56,11 +56,11 @@ pub use model::migrations::{
 pub use model::number::{self, format_double, parse_double, parse_integer, parse_score_bound};
 pub use model::{
     ArchiveHold, ChunkedValue, CommandError, CommandErrorKind, ControlState, Cost, Counters, DatabaseCounts,
-    Failure, GroupCounts, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim, MAX_CHANNEL_LEN,
-    MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags, Order, Outcome,
-    Page, Pin, PinGuard, PinLease, Reply, RequestLimits, STAGING_INFIX, Selection, StreamedReply,
-    TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob, is_staging_key,
-    libraries,
+    Failure, GroupCounts, GroupSettings, GroupUsage, Head, Key, KeyCount, Keys, ListEntry, Lock, LockClaim,
+    MAX_CHANNEL_LEN, MAX_KEY_LEN, MAX_VALUE_SIZE, Message, NOTIFICATION_CHANNELS, Notification, NotifyFlags,
+    Order, Outcome, Page, Pin, PinGuard, PinLease, Reply, RequestLimits, STAGING_INFIX, Selection,
+    StreamedReply, TransactionLimits, Value, ValueData, check_channel, check_value_size, cross_slot, glob,
+    is_staging_key, libraries,
 };
 pub use script::{
     COMPILER_SUBCOMMAND, Program, SCRIPTS_DISABLED, Script, ScriptCommand, ScriptDigest, library_name,

@@ -6,6 +6,7 @@ use crate::change_history::ChangeHistory;
 use crate::collection_rows;
 use crate::databases::Database;
 use crate::injected_bugs::Bug;
+use crate::upgrade::{self, OldBuild, Upgrade};
 use bytes::Bytes;
 use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,
@@ -71,6 +72,7 @@ pub struct Journal {
     /// The changes that watchers must receive.
     pub changes: ChangeHistory,
     pub databases: BTreeMap<u8, Database>,
+    pub upgrade: Upgrade,
 }
 
 impl Journal {
@@ -120,12 +122,20 @@ impl Journal {
         rows: &state::WriteBatch,
         is_clear: bool,
     ) {
-        for (number, database) in &mut self.databases {
-            match database.check_entry(*number, (before, after), rows, is_clear) {
-                Ok(event) => self.events.extend(event),
-                Err(reason) => {
-                    self.violation.get_or_insert(reason);
-                }
+        let checked: Vec<_> = (self.databases.iter_mut())
+            .map(|(number, database)| database.check_entry(*number, (before, after), rows, is_clear))
+            .collect();
+        for outcome in checked {
+            self.note(outcome);
+        }
+    }
+
+    /// Records the event or the violation that a check has found.
+    fn note(&mut self, outcome: Result<Option<&'static str>, String>) {
+        match outcome {
+            Ok(event) => self.events.extend(event),
+            Err(reason) => {
+                self.violation.get_or_insert(reason);
             }
         }
     }
@@ -177,6 +187,7 @@ pub struct InstrumentedConfig {
     pub keyspace: kv::Config,
     pub journal: Arc<Mutex<Journal>>,
     pub bug: Bug,
+    pub old_build: Option<OldBuild>,
 }
 
 /// The state machine of simulated workers. It appends a batch ID to each payload, or [`NOT_LAST`] to a part.
@@ -270,7 +281,7 @@ impl StateMachine for Instrumented {
     }
 
     fn apply(&mut self, state: &dyn State, at: Position, payload: &Payload) -> Result<Applied> {
-        let InstrumentedConfig { group, journal, bug, .. } = &self.config;
+        let InstrumentedConfig { group, journal, bug, old_build, .. } = &self.config;
         let parts = self.parts.take();
         let (before, mut earlier_rows) =
             parts.unwrap_or_else(|| (self.keyspace.publish(), Default::default()));
@@ -298,6 +309,7 @@ impl StateMachine for Instrumented {
             journal.check_databases(&before, &self.keyspace.publish(), &rows, is_clear);
         }
         let after = self.keyspace.publish();
+        journal.note(upgrade::check_entry(old_build.as_ref(), &before, &after));
         if after.control.floors.keys().any(|database| !before.control.floors.contains_key(database))
             && before.control.migrations.active_id().is_some()
         {

@@ -16,6 +16,7 @@
 //! - `collection_workload`, `collection_model`, `collection_rows` and `scripts` cover the other data types,
 //!   blocking commands and Lua.
 //! - `databases` covers size limits, eviction and the moves of databases.
+//! - `upgrade` mixes members of two builds, and raises the cluster version.
 //! - `routes` checks that every worker reaches every database after those moves.
 //! - `faults` injects failures according to the seed's entry in `profiles`. `rollback` restores old disks.
 //! - `history`, `serializability`, `model` and `final_checks` verify the guarantees.
@@ -52,6 +53,7 @@ mod serializability;
 mod snapshot_transfer;
 mod system;
 mod ttl_renewal;
+mod upgrade;
 mod upload;
 mod watch_feed;
 mod watcher;

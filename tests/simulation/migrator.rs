@@ -23,6 +23,7 @@ pub struct Assignments {
     /// The next migration ID. The masters have recorded every migration with a lower ID.
     pub next_migration: u64,
     pub databases: BTreeMap<u8, DatabaseSettings>,
+    pub cluster_version: u32,
 }
 
 /// A worker's migrator and its request state.
@@ -70,6 +71,7 @@ fn input<'a>(
         next_migration_id: assignments.next_migration,
         slots: None,
         databases: &assignments.databases,
+        cluster_version: assignments.cluster_version,
         rate: sys.faults_enabled.then_some(4000),
     }
 }
@@ -100,6 +102,9 @@ impl World {
                 return;
             }
             MigratorAction::Propose(step) => (None, step),
+            MigratorAction::Configure(settings) => {
+                return self.submit_internal(id, None, InternalCommand::Configure(settings));
+            }
             MigratorAction::CallTarget(to, step) => (Some(to), step),
             MigratorAction::Send(out, at) => {
                 match read_chunk(&*process.live.view, &out, &at, sys.between(1, 1000) as usize) {
@@ -133,7 +138,13 @@ impl World {
             let import = import.clone();
             self.import_into_third_group(from, &import);
         }
+        self.submit_internal(id, to, InternalCommand::Migration(Box::new(step)));
+    }
+
+    /// Sends `command` on behalf of the migrator of worker `id`, and reports the response or a timeout to it.
+    fn submit_internal(&mut self, id: u64, to: Option<u32>, command: InternalCommand) {
         let World { sys, workers, drivers, .. } = self;
+        let Some(from) = workers.0.get(&id).map(|node| node.group) else { return };
         let request_id = sys.random.next_u64();
         let driver = drivers.entry(id).or_default();
         driver.pending = Some((request_id, to));
@@ -146,7 +157,7 @@ impl World {
         let fallback = sys.pick(&workers.member_ids(to.unwrap_or(from)));
         let Some(member) = known.or(fallback) else { return };
         for delay in sys.send(Endpoint::Worker(id), Endpoint::Worker(member)) {
-            let request = Request::internal(InternalCommand::Migration(Box::new(step.clone()))).into();
+            let request = Request::internal(command.clone()).into();
             at::<Instrumented>(sys, member, delay, move |node, sys| {
                 node.submit(sys, Caller::Migrator(id, request_id), request);
             });

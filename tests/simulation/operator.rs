@@ -337,8 +337,9 @@ impl World {
         let incoming = view.migrations.iter().find(|task| task.to == group).cloned();
         let mut databases = view.databases.clone();
         databases.extend(self.database_settings());
-        let assignments =
-            Assignments { outgoing, incoming, next_migration: view.next_migration_id, databases };
+        let cluster_version = self.sys.journal.lock().upgrade.cluster_version();
+        let next_migration = view.next_migration_id;
+        let assignments = Assignments { outgoing, incoming, next_migration, databases, cluster_version };
         for delay in self.sys.send(Endpoint::Master(master), Endpoint::Worker(worker)) {
             // Occasionally delay a view so that it arrives out of order.
             let extra_delay = if self.sys.faults_enabled && self.sys.one_in(6) {

@@ -24,6 +24,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "chunked value read",
     "clear",
     "closed",
+    "cluster version raised",
     "collection expired",
     "database moved",
     "database reused",

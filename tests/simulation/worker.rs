@@ -111,6 +111,7 @@ impl SimMachine for Instrumented {
             keyspace: sys.keyspace_config.clone(),
             journal: sys.journal.clone(),
             bug: sys.bug,
+            old_build: sys.journal.lock().upgrade.choose_build(),
         }
     }
 

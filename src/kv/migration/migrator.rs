@@ -10,10 +10,10 @@ use super::steps::{Adopt, Import, Step};
 use super::transfer::TransferChunk;
 use crate::api::slots::{SlotTable, database_slots};
 use crate::api::{DatabasePolicy, DatabaseSettings, MigrationPhase, MigrationProgress, MigrationTask};
-use crate::kv::model::ControlState;
 use crate::kv::model::migrations::{
     Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition,
 };
+use crate::kv::model::{ControlState, GroupSettings};
 use std::collections::BTreeMap;
 
 /// The slots are frozen only if at most this many changes are left to send.
@@ -70,6 +70,8 @@ pub struct Inputs<'a> {
     pub slots: Option<&'a SlotTable>,
     /// The settings of the databases, from the same view as `slots`.
     pub databases: &'a BTreeMap<u8, DatabaseSettings>,
+    /// The cluster version, from the same view.
+    pub cluster_version: u32,
     /// Maximum bandwidth of the copy in bytes per second. If `None`, the copy is paused half of the time.
     pub rate: Option<u64>,
 }
@@ -81,6 +83,9 @@ pub enum MigratorAction {
     WaitUntil(u64),
     /// Submit the step to this group, then call [`Migrator::on_applied`].
     Propose(Step),
+    /// Submit the settings to this group, then call [`Migrator::on_applied`]. They are no part of a migration, but must not
+    /// overtake the adoption of slots after a promotion.
+    Configure(GroupSettings),
     /// Call [`read_chunk`](super::transfer::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
     /// as for [`MigratorAction::CallTarget`].
     Send(Outgoing, TransferPosition),
@@ -159,13 +164,11 @@ impl Migrator {
         if inputs.now < self.wait_until {
             return MigratorAction::WaitUntil(self.wait_until);
         }
-        let newer: Vec<_> = policies(inputs)
-            .filter(|(database, policy)| inputs.control.accepts_policy(*database, policy))
-            .collect();
+        let missing = inputs.control.missing_settings(inputs.cluster_version, inputs.databases);
         let action = if inputs.control.migrations.awaits_slots(inputs.promoted_incarnation) {
             adopt(inputs)
-        } else if !newer.is_empty() {
-            MigratorAction::Propose(Step::SetPolicies(newer))
+        } else if let Some(settings) = missing {
+            MigratorAction::Configure(settings)
         } else if let Some(out) = out
             && out.phase == OutPhase::Frozen
         {
@@ -181,11 +184,15 @@ impl Migrator {
             // A throttle is only proposed after a reply from the target, so this cannot cause a busy loop.
             MigratorAction::Propose(Step::Throttle { duration_ms: 1.., .. }) => {}
             // The last proposal changed nothing, so something else has to happen first.
-            MigratorAction::Propose(_) if self.proposed_on.as_ref() == Some(inputs.control) => {
+            MigratorAction::Propose(_) | MigratorAction::Configure(_)
+                if self.proposed_on.as_ref() == Some(inputs.control) =>
+            {
                 self.proposed_on = None;
                 return MigratorAction::WaitUntil(inputs.now + IDLE_MS);
             }
-            MigratorAction::Propose(_) => self.proposed_on = Some(inputs.control.clone()),
+            MigratorAction::Propose(_) | MigratorAction::Configure(_) => {
+                self.proposed_on = Some(inputs.control.clone())
+            }
             _ => self.sent_at = inputs.now,
         }
         action

@@ -16,7 +16,8 @@
 //! | `Cancel` | source | Serves the slots again, after the target has reported that it aborted. |
 //! | `Purge` | either | Deletes some obsolete outbox entries, and some rows of slots that the group does not own. A slot cannot migrate back until all its rows are gone. |
 //! | `Adopt` | either | After a forced promotion, takes the slot assignment and the policies from the masters. |
-//! | `SetPolicies` | any | Takes newer policies of databases from the masters, except for frozen slots. The last `Import` carries the source's policies, and the newer one wins. |
+//!
+//! A frozen database keeps its policy. The last `Import` carries the source's policies, and the newer one wins.
 //!
 //! # The outbox holds names, not contents
 //!

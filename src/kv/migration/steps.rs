@@ -64,8 +64,6 @@ pub enum Step {
         /// How long the limit holds, in milliseconds. Zero lifts it.
         duration_ms: u64,
     },
-    /// Any group: takes the policies of these databases, if they are newer than its own.
-    SetPolicies(Vec<(u8, DatabasePolicy)>),
 }
 
 /// A chunk of rows for the target. It is ignored unless `at` is the position that the target expects.
@@ -137,14 +135,6 @@ pub fn execute(step: &Step, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         }
         Step::Adopt(assignment) => adopt(txn, assignment)?,
         Step::Throttle { id, limit, duration_ms } => set_throttle(txn, *id, *limit, *duration_ms),
-        Step::SetPolicies(policies) => {
-            for (database, policy) in policies {
-                if txn.control().accepts_policy(*database, policy) {
-                    txn.set_policy(*database, *policy);
-                }
-            }
-            txn.empty_dropped_catalogs()?;
-        }
     }
     Ok(match step {
         Step::Import(Import { id, .. }) | Step::Abort(id) => {

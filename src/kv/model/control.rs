@@ -1,22 +1,26 @@
 //! The replicated state of the operations that concern a whole group. It is stored in one row.
 
 use super::migrations::{Migrations, OutPhase};
-use super::{ArchiveHold, DatabaseState, Floor, Lock, WholeUse};
+use super::{ArchiveHold, DatabaseState, Floor, GroupSettings, Lock, WholeUse};
 use crate::access::{DatabaseId, Generation};
 use crate::api::slots::{HASH_SLOT_COUNT, database_slots, split_database};
-use crate::api::{DatabasePolicy, Layout, SlotSet};
+use crate::api::{DatabasePolicy, DatabaseSettings, Layout, SlotSet};
 use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::record::Meta;
+use crate::version::OLDEST_VERSION;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
 const FORMAT: u8 = 7;
 
-/// A group's migrations, its locks, the policies of databases, and the hold of its archiver.
+/// A group's cluster version, its migrations, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControlState {
+    /// The highest [cluster version](crate::version) that the group has been told, or 0 before its first upgrade. Use
+    /// [`ControlState::supports`].
+    pub cluster_version: u32,
     pub migrations: Migrations,
     /// No two of them share a database.
     pub locks: Vec<Lock>,
@@ -59,6 +63,29 @@ impl ControlState {
             ));
         }
         postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
+    }
+
+    /// Returns whether the group may write the rows and entries of this cluster version, because every node can read them.
+    pub fn supports(&self, version: u32) -> bool {
+        version <= self.cluster_version.max(OLDEST_VERSION)
+    }
+
+    /// Returns what the group has yet to learn of the masters' `cluster_version` and `databases`, if anything.
+    pub fn missing_settings(
+        &self,
+        cluster_version: u32,
+        databases: &BTreeMap<u8, DatabaseSettings>,
+    ) -> Option<GroupSettings> {
+        let mut policies = Vec::new();
+        for (database, settings) in databases {
+            if self.accepts_policy(*database, &settings.policy) {
+                policies.push((*database, settings.policy));
+            }
+        }
+        if policies.is_empty() && self.supports(cluster_version) {
+            return None;
+        }
+        Some(GroupSettings { cluster_version, policies })
     }
 
     /// Returns the policy that the group enforces for `database`.

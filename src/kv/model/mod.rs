@@ -30,7 +30,7 @@ pub use cost::{Cost, Work};
 pub use counters::{
     Counters, DatabaseCounts, KeyCount, KeyCounts, MAX_CLOCK_STEP_MS, first_slot, owns_part_of,
 };
-pub use database::{DatabaseState, Floor};
+pub use database::{DatabaseState, Floor, GroupSettings};
 pub use failure::{Failure, cross_slot, malformed, migrating, not_owner};
 pub use key::{Key, Keys, MAX_KEY_LEN, STAGING_INFIX, is_staging_key};
 pub use limits::{MAX_VALUE_SIZE, RequestLimits, TransactionLimits, check_value_size};

@@ -176,7 +176,7 @@ fn keyspace() -> Vec<String> {
         evict: crate::api::Eviction::AllKeys,
         ..DatabasePolicy::default()
     };
-    transcript.run("Policies", migrate(Step::SetPolicies(vec![(0, spread), (5, cache)])));
+    transcript.run("Policies", set_policies(vec![(0, spread), (5, cache)]));
     transcript.redis(6, "SET flushed 1");
     transcript.redis(6, "FLUSHDB");
     transcript.redis(5, "SET large LONGLONG");

@@ -250,6 +250,10 @@ fn migrate(step: migration::Step) -> Command {
     InternalCommand::Migration(Box::new(step)).into()
 }
 
+fn set_policies(policies: Vec<(u8, crate::api::DatabasePolicy)>) -> Command {
+    InternalCommand::Configure(GroupSettings { cluster_version: 0, policies }).into()
+}
+
 fn with_id(id: &str, commands: impl IntoIterator<Item = Command>) -> Transaction {
     Transaction::atomic(commands).with_id(Some(id.to_owned()))
 }

@@ -42,7 +42,7 @@ fn chunk_of(size: Option<u64>, number: u32) -> Transaction {
 
 impl Group {
     fn set_policy(&mut self, policy: DatabasePolicy) {
-        self.run(migrate(Step::SetPolicies(vec![(DATABASE, policy)])));
+        self.run(set_policies(vec![(DATABASE, policy)]));
     }
 
     fn attempt(&mut self, lines: &str) -> Result<(), ErrorCode> {

@@ -9,7 +9,7 @@ use crate::api::slots::split_database;
 use crate::api::{DatabasePolicy, Eviction};
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, KeyCount, first_slot};
+use crate::kv::model::{DatabaseCounts, DatabaseState, Failure, GroupSettings, KeyCount, first_slot};
 use crate::store::keys;
 
 /// What has to be removed from a database for the sake of its writers.
@@ -24,6 +24,19 @@ pub enum Shortage {
 }
 
 impl Txn<'_> {
+    /// Takes over those of the masters' `settings` that are newer than the group's. A leader may have an outdated view.
+    pub fn configure(&mut self, settings: &GroupSettings) -> Result<(), Failure> {
+        if !self.control().supports(settings.cluster_version) {
+            self.control_mut().cluster_version = settings.cluster_version;
+        }
+        for (database, policy) in &settings.policies {
+            if self.control().accepts_policy(*database, policy) {
+                self.set_policy(*database, *policy);
+            }
+        }
+        self.empty_dropped_catalogs()
+    }
+
     /// Replaces the policy of `database`, unless the group has a newer one.
     pub fn set_policy(&mut self, database: u8, policy: DatabasePolicy) {
         if policy.revision <= self.control().policy(database).revision {

@@ -2,7 +2,7 @@
 
 use crate::kv::migration;
 use crate::kv::model::entry::Instruction;
-use crate::kv::model::{Failure, Reply, WholeUse};
+use crate::kv::model::{Failure, GroupSettings, Reply, WholeUse};
 use crate::kv::txn::Txn;
 use crate::kv::txn::reclaim::cleanup;
 use serde::{Deserialize, Serialize};
@@ -31,6 +31,8 @@ pub enum InternalCommand {
     Migration(Box<migration::Step>),
     /// Marks database 0 on behalf of a read. Replies `OK`.
     MarkWhole(Box<WholeUse>),
+    /// Takes over the cluster version and the policies of databases, where they are newer. Replies `OK`.
+    Configure(GroupSettings),
 }
 
 impl InternalCommand {
@@ -42,7 +44,8 @@ impl InternalCommand {
             }
             InternalCommand::Digest { .. }
             | InternalCommand::Migration(_)
-            | InternalCommand::MarkWhole(_) => true,
+            | InternalCommand::MarkWhole(_)
+            | InternalCommand::Configure(_) => true,
         }
     }
 
@@ -57,6 +60,7 @@ impl InternalCommand {
                 txn.push_instruction(Instruction::Digest { id: *id, members: members.clone() });
             }
             InternalCommand::MarkWhole(example) => txn.mark_whole(WholeUse::clone(example))?,
+            InternalCommand::Configure(settings) => txn.configure(settings)?,
             InternalCommand::Migration(step) => return migration::execute(step, txn),
         }
         Ok(Reply::Ok)

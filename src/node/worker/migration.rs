@@ -173,6 +173,12 @@ impl<'a> MigrationDriver<'a> {
                 self.propose(step)?;
                 migrator.on_applied();
             }
+            MigratorAction::Configure(settings) => {
+                self.submit(Request::internal(InternalCommand::Configure(settings)))?;
+                // An operator is waiting for the report.
+                self.worker.heartbeat.wake();
+                migrator.on_applied();
+            }
             MigratorAction::CallTarget(to, step) => {
                 let state = self.call_target(to, step, unreachable)?;
                 migrator.on_reply(&self.inputs(), state);
@@ -211,6 +217,7 @@ impl<'a> MigrationDriver<'a> {
             next_migration_id: self.view.next_migration_id,
             slots: view_is_current.then_some(&self.view.slots),
             databases: &self.view.databases,
+            cluster_version: self.view.cluster_version,
             rate: self.view.move_rate,
         }
     }
@@ -236,14 +243,14 @@ impl<'a> MigrationDriver<'a> {
         }
     }
 
+    fn submit(&self, request: Request) -> Result<()> {
+        self.replica.submit_blocking(request, Instant::now() + STEP_TIMEOUT)?.into_reply()?;
+        Ok(())
+    }
+
     fn propose(&self, step: Step) -> Result<()> {
         let adopts_slots = matches!(step, Step::Adopt(_));
-        let sets_policies = matches!(step, Step::SetPolicies(_));
-        self.replica.submit_blocking(step_request(step), Instant::now() + STEP_TIMEOUT)?.into_reply()?;
-        if sets_policies {
-            // An operator is waiting for the report.
-            self.worker.heartbeat.wake();
-        }
+        self.submit(step_request(step))?;
         if adopts_slots {
             self.worker.apply_view();
         }

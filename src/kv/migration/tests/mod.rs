@@ -169,6 +169,7 @@ impl Pair {
             next_migration_id: 100,
             slots: Some(&slots),
             databases: &Default::default(),
+            cluster_version: 0,
             rate: None,
         };
         let step = match self.migrator.next(&inputs) {
@@ -185,6 +186,7 @@ impl Pair {
                 }
                 return;
             }
+            MigratorAction::Configure(_) => unreachable!("the masters have no settings"),
             MigratorAction::CallTarget(_, step) => step,
             MigratorAction::Send(out, at) => {
                 let limit = 1 + (self.random.next_u64() % 500) as usize;
@@ -563,6 +565,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
             next_migration_id: 2,
             slots: None,
             databases: &Default::default(),
+            cluster_version: 0,
             rate: None,
         };
         match migrator.next(&inputs) {

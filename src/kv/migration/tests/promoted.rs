@@ -141,6 +141,7 @@ impl World {
             next_migration_id: view.next_migration_id.max(1),
             slots: is_view_current.then_some(&view.slots),
             databases: &Default::default(),
+            cluster_version: 0,
             rate: None,
         };
         let action = self.migrators[group].next(&inputs);
@@ -155,6 +156,7 @@ impl World {
                 }
                 return;
             }
+            MigratorAction::Configure(_) => unreachable!("the masters have no settings"),
             MigratorAction::CallTarget(to, step) => (to, step),
             MigratorAction::Send(out, at) => {
                 let chunk = read_chunk(&self.groups[group].rows, &out, &at, 400).unwrap();

@@ -24,6 +24,15 @@ pub struct DatabaseState {
     pub excess_garbage: u64,
 }
 
+/// What a group's leader has learned from the masters, and passes on through the log.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupSettings {
+    /// See [`crate::version`].
+    pub cluster_version: u32,
+    /// The policies that have changed, with the numbers of their databases.
+    pub policies: Vec<(u8, DatabasePolicy)>,
+}
+
 /// What a flush leaves in a group until its keys have been swept away. It never migrates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Floor {
