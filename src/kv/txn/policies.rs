@@ -1,8 +1,20 @@
 //! Sets the policies of databases, and enforces their size limits.
 //!
-//! A transaction is judged by its net effect on each database, after its last command. One that does not grow a
-//! database is always admitted. As in Redis, so is the one that crosses the limit. Beyond the limit, those with the flag
-//! `denyoom` are refused, and the others share a small headroom.
+//! A write's size is known only once it has run, so a transaction is judged after its last command, by its net effect on each
+//! database. Take a database with a limit of 100 MB that holds 99 MB, and does not evict:
+//!
+//! | Next write | Outcome | Reason |
+//! |---|---|---|
+//! | `SET` of 2 MB | Admitted | As in Redis, the write that *crosses* the limit succeeds |
+//! | Another `SET` | `OOM` | The database is full, and the command has the flag `denyoom` |
+//! | `LMOVE` of a job | Admitted | Commands without that flag share a small *headroom*, so a full queue can be drained |
+//! | `DEL` | Admitted | A transaction that does not grow the database always is |
+//!
+//! A *cache* is a database that evicts. It admits the write that crosses its limit too, and reports a [`Shortage`] so that
+//! keys are evicted. Further writers wait for that instead of failing.
+//!
+//! The *excess* of a database is what it may hold beyond its limit through no fault of its writers, for example because the
+//! limit has been lowered. See [`DatabaseState::excess`].
 
 use super::Txn;
 use crate::api::slots::split_database;
@@ -21,6 +33,41 @@ pub enum Shortage {
     Full { database: u8, missing_bytes: u64 },
     /// See [`Txn::has_too_much_garbage`].
     Garbage(u8),
+}
+
+/// What a transaction has done to a database with a limit.
+struct Growth {
+    database: u8,
+    state: DatabaseState,
+    change: KeyCount,
+    /// The count with the change.
+    after: KeyCount,
+    /// If the transaction is a step of an upload, the least size that the key will have. Otherwise 0.
+    upload_bytes: u64,
+}
+
+impl Growth {
+    fn before(&self) -> KeyCount {
+        self.after - self.change
+    }
+
+    /// Returns whether eviction can make room for the change.
+    fn can_evict(&self) -> bool {
+        // Keys without a TTL stay in a volatile cache, so it must not take more than its limit at once.
+        let is_volatile = self.state.policy.evict == Eviction::Volatile;
+        let added_bytes = u64::try_from(self.change.key_bytes()).unwrap_or(0);
+        if is_volatile && added_bytes > self.state.limit() {
+            return false;
+        }
+        // Only keys that were there before count, or a write would make room by evicting itself.
+        self.state.evicts(self.before())
+    }
+
+    /// Returns the size of the write in bytes. All steps of an upload so far count as one write.
+    fn written_bytes(&self) -> u64 {
+        let uploaded_bytes = self.upload_bytes.min(self.after.uploading.unsigned_abs());
+        uploaded_bytes.max(self.change.bytes.unsigned_abs())
+    }
 }
 
 impl Txn<'_> {
@@ -121,84 +168,110 @@ impl Txn<'_> {
             deltas.filter(|(database, _)| self.limited(*database).is_some()).collect();
         for (database, change) in changes.iter() {
             let Some(state) = self.limited(database) else { continue };
-            let garbage_before = (self.count_of(database) - change).garbage.unsigned_abs();
-            if self.grows && garbage_before > state.garbage_budget() && !is_exempt() {
-                shortages.push(Shortage::Garbage(database));
-                return Err(Failure::Throttled);
-            }
-            // The end of an upload adds nothing to the size, but may need eviction.
-            if change.bytes <= 0 && !(state.policy.evict.is_on() && change.key_bytes() > 0) {
-                continue;
-            }
-            if state.policy.dropping {
-                let detail =
-                    format!("database {} is being dropped", self.config().database_names.label(database));
-                return Err(Error::new(ErrorCode::Locked, detail)
-                    .outcome(ErrorOutcome::NothingWritten)
-                    .into());
-            }
-            let count = self.count_of(database);
-            if count.bytes.unsigned_abs().max(upload_bytes) <= state.limit() {
-                continue;
-            }
-
-            // A write cannot make room with a key of its own. Nor may it bring more than the limit that could never be evicted.
-            let overshoot = state.overshoot(count);
-            let is_too_large = state.policy.evict == Eviction::Volatile
-                && change.key_bytes() > state.limit().try_into().unwrap_or(i64::MAX);
-            if is_exempt() {
-                self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
-            } else if upload_bytes > state.limit() {
-                return Err(self.database_full(database, "the value alone", "store a smaller one"));
-            } else if !state.evicts(count - change) || is_too_large {
-                self.check_growth_beyond_limit(database, change, upload_bytes, shortages)?;
-            } else if self.has_written_more_than(database, state.limit())? {
-                return Err(self.database_full(database, "the value alone", "store a smaller one"));
-            } else if change.uploading > 0 && count.uploading.unsigned_abs() > state.limit() {
-                let missing_bytes = count.uploading.unsigned_abs() - state.limit();
-                shortages.push(Shortage::Full { database, missing_bytes });
-                return Err(self.database_full(database, "the values being uploaded", "upload less"));
-            } else if overshoot > state.excess {
-                shortages.push(Shortage::Overfull(database));
-                if state.overshoot(count - change) > state.excess {
-                    return Err(Failure::Throttled);
-                }
-            }
+            let growth = Growth { database, state, change, after: self.count_of(database), upload_bytes };
+            self.check_size(&growth, &is_exempt, shortages)?;
         }
         Ok(())
     }
 
-    /// Checks a `change` that leaves `database` beyond its limit, with nothing to evict.
-    fn check_growth_beyond_limit(
+    /// Does the work of [`Txn::check_sizes`] for one database.
+    fn check_size(
         &mut self,
-        database: u8,
-        change: KeyCount,
-        upload_bytes: u64,
+        growth: &Growth,
+        is_exempt: impl Fn() -> bool,
         shortages: &mut Vec<Shortage>,
     ) -> Result<(), Failure> {
-        let Some(state) = self.limited(database) else { return Ok(()) };
-        let count = self.count_of(database);
-        let overshoot = count.bytes.unsigned_abs().saturating_sub(state.limit());
-        // The steps of an upload are one write.
-        let added = change.bytes.unsigned_abs().max(upload_bytes.min(count.uploading.unsigned_abs()));
-        let is_crossing = overshoot <= added && added <= state.limit();
-        if is_crossing {
-            if overshoot > state.headroom() / 2 {
-                self.control_mut().databases.insert(database, DatabaseState { excess: overshoot, ..state });
-            }
-        } else if self.is_refused_when_full || overshoot > state.excess + state.headroom() {
-            shortages
-                .push(Shortage::Full { database, missing_bytes: overshoot.saturating_sub(added).max(1) });
-            // The writer's own upload is no news to it.
-            let has_other_uploads = count.uploading.unsigned_abs() > upload_bytes;
-            let advice = if has_other_uploads {
-                "delete keys, retry once the unfinished uploads have ended (see `catstore uploads`)"
-            } else {
-                "delete keys"
-            };
-            return Err(self.database_full(database, "the data", advice));
+        let &Growth { database, state, change, after, upload_bytes } = growth;
+
+        // Deleted values take disk space too, so writers must not outrun the cleanup.
+        if self.grows && growth.before().garbage.unsigned_abs() > state.garbage_budget() && !is_exempt() {
+            shortages.push(Shortage::Garbage(database));
+            return Err(Failure::Throttled);
         }
-        Ok(())
+
+        // The end of an upload adds nothing to the size, but turns its bytes into a key, for which a cache has to make room.
+        let grows_cache = state.policy.evict.is_on() && change.key_bytes() > 0;
+        if change.bytes <= 0 && !grows_cache {
+            return Ok(());
+        }
+        if state.policy.dropping {
+            let detail =
+                format!("database {} is being dropped", self.config().database_names.label(database));
+            return Err(Error::new(ErrorCode::Locked, detail).outcome(ErrorOutcome::NothingWritten).into());
+        }
+        if after.bytes.unsigned_abs() <= state.limit() && upload_bytes <= state.limit() {
+            return Ok(());
+        }
+
+        // The database is now beyond its limit.
+        if is_exempt() {
+            self.set_excess(growth, state.overshoot(after));
+            return Ok(());
+        }
+        if upload_bytes > state.limit() {
+            return Err(self.value_too_large(database));
+        }
+        if growth.can_evict() {
+            self.check_overfull_cache(growth, shortages)
+        } else {
+            self.check_full_database(growth, shortages)
+        }
+    }
+
+    /// Checks a write that leaves a cache beyond its limit.
+    fn check_overfull_cache(&self, growth: &Growth, shortages: &mut Vec<Shortage>) -> Result<(), Failure> {
+        let &Growth { database, state, change, after, .. } = growth;
+        if self.has_written_more_than(database, state.limit())? {
+            return Err(self.value_too_large(database));
+        }
+
+        // Nothing is evicted for unfinished uploads, so they have a limit of their own.
+        let missing_bytes = after.uploading.unsigned_abs().saturating_sub(state.limit());
+        if change.uploading > 0 && missing_bytes > 0 {
+            shortages.push(Shortage::Full { database, missing_bytes });
+            return Err(self.database_full(database, "the values being uploaded", "upload less"));
+        }
+
+        if state.overshoot(after) <= state.excess {
+            return Ok(());
+        }
+        shortages.push(Shortage::Overfull(database));
+        let was_overfull = state.overshoot(growth.before()) > state.excess;
+        if was_overfull { Err(Failure::Throttled) } else { Ok(()) }
+    }
+
+    /// Checks a write that leaves a database beyond its limit, with nothing to evict.
+    fn check_full_database(&mut self, growth: &Growth, shortages: &mut Vec<Shortage>) -> Result<(), Failure> {
+        let &Growth { database, state, after, upload_bytes, .. } = growth;
+        let overshoot = after.bytes.unsigned_abs().saturating_sub(state.limit());
+        let written_bytes = growth.written_bytes();
+
+        let is_crossing = overshoot <= written_bytes && written_bytes <= state.limit();
+        if is_crossing {
+            // One large write must not use up the headroom that is needed to drain the database.
+            if overshoot > state.headroom() / 2 {
+                self.set_excess(growth, overshoot);
+            }
+            return Ok(());
+        }
+        if !self.is_refused_when_full && overshoot <= state.excess + state.headroom() {
+            return Ok(());
+        }
+
+        let missing_bytes = overshoot.saturating_sub(written_bytes).max(1);
+        shortages.push(Shortage::Full { database, missing_bytes });
+        // The writer's own upload is no news to it.
+        let has_other_uploads = after.uploading.unsigned_abs() > upload_bytes;
+        let advice = if has_other_uploads {
+            "delete keys, retry once the unfinished uploads have ended (see `catstore uploads`)"
+        } else {
+            "delete keys"
+        };
+        Err(self.database_full(database, "the data", advice))
+    }
+
+    fn set_excess(&mut self, growth: &Growth, excess: u64) {
+        self.control_mut().databases.insert(growth.database, DatabaseState { excess, ..growth.state });
     }
 
     /// Returns whether the deleted values of `database` take more space than their budget. Writers then wait for cleanup.
@@ -219,6 +292,10 @@ impl Txn<'_> {
             }
         }
         Ok(false)
+    }
+
+    fn value_too_large(&self, database: u8) -> Failure {
+        self.database_full(database, "the value alone", "store a smaller one")
     }
 
     fn database_full(&self, database: u8, subject: &str, advice: &str) -> Failure {
