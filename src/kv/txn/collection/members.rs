@@ -2,13 +2,24 @@
 //! sorted set, and the blocks of a string. Each is a row under `space | slot | table ID | subkey`. A long subkey
 //! continues in a [tail](keys::MAX_INLINE_SUBKEY_LEN), and is ordered only by the part before that.
 //!
-//! A scan has to step over the deleted rows (*tombstones*) that no compaction has dropped yet. Two rules bound them:
+//! The rows that share an ID form a *table*. It ends with a [guard](keys::guard).
 //!
-//! - LevelDB iterators have no upper bound, so every table ends with a *guard* row. A scan therefore never meets the
-//!   tombstones of another table.
-//! - Once a table has had several times as many deletions as it has rows, its rows are moved to a new table. Like the
-//!   incremental rehashing of Redis, this is spread over the deletions that follow. Rows move in order, so a *boundary*
-//!   tells which of the two tables a subkey belongs to.
+//! # Why rows move
+//!
+//! LevelDB keeps a deleted row as a *tombstone* until a compaction, and a scan has to step over it. A set that has had a million
+//! members added and removed, and now holds ten, would take a million steps to list. So once a table has had several times as
+//! many deletions as it has rows, its rows move to a new table, and the tombstones stay behind.
+//!
+//! Like the incremental rehashing of Redis, the move is spread over the deletions that follow. Rows move in order, so a
+//! *boundary* tells which table a subkey belongs to:
+//!
+//! ```text
+//! current table (ID 9)    ann  bob
+//! boundary                          "car"
+//! previous table (ID 4)                    carl  dora  eve
+//! ```
+//!
+//! A lookup of `bob` goes to table 9, one of `dora` to table 4, and a scan reads one table after the other.
 
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Reply, malformed};
@@ -106,6 +117,7 @@ impl Row {
         self.value(txn).map(Reply::Bytes)
     }
 
+    /// Returns the start of the subkey, as the header would hold it.
     fn boundary(&self) -> &[u8] {
         &self.subkey()[..self.subkey().len().min(BOUNDARY_LEN)]
     }
@@ -119,21 +131,29 @@ pub struct Table {
     pub rows: u64,
     /// The total size of the subkeys and values.
     pub bytes: u64,
+    /// The number of rows that have been deleted, and so of tombstones.
     deletions: u64,
+}
+
+/// A table whose rows are being moved away.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct PreviousTable {
+    table: Table,
+    /// The subkeys from this one on are still in `table`.
+    boundary: Blob,
 }
 
 /// The part of [`Members`] that the header holds.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Tables {
     current: Table,
-    /// While rows are being moved, the table that still holds the subkeys from the boundary on.
-    previous: Option<(Table, Blob)>,
+    previous: Option<PreviousTable>,
 }
 
 impl Tables {
     /// Returns the tables that exist, in the order of their subkeys.
     pub fn iter(&self) -> impl Iterator<Item = Table> {
-        let previous = self.previous.as_ref().map(|(table, _)| *table);
+        let previous = self.previous.as_ref().map(|previous| previous.table);
         std::iter::once(self.current).chain(previous).filter(|table| table.id != 0)
     }
 }
@@ -167,21 +187,23 @@ impl Members {
 
     fn table_mut(&mut self, subkey: &[u8]) -> &mut Table {
         match &mut self.tables.previous {
-            Some((table, boundary)) if *subkey >= boundary[..] => table,
+            Some(PreviousTable { table, boundary }) if *subkey >= boundary[..] => table,
             _ => &mut self.tables.current,
         }
     }
 
     pub fn get(&self, txn: &Txn<'_>, subkey: &[u8]) -> Result<Option<Row>, Failure> {
         let table = match &self.tables.previous {
-            Some((table, boundary)) if *subkey >= boundary[..] => table,
+            Some(PreviousTable { table, boundary }) if *subkey >= boundary[..] => table,
             _ => &self.tables.current,
         };
         if table.rows == 0 {
-            return txn.budget.charge_row().map(|()| None);
+            txn.budget.charge_row()?;
+            return Ok(None);
         }
         let key = keys::member(self.space, self.slot, table.id, subkey);
-        txn.get_shared(&key)?.map(|contents| Row::decode(txn, self.space, key.into(), contents)).transpose()
+        let Some(contents) = txn.get_shared(&key)? else { return Ok(None) };
+        Ok(Some(Row::decode(txn, self.space, key.into(), contents)?))
     }
 
     /// Visits the rows in order, starting at the subkey `from`.
@@ -193,7 +215,7 @@ impl Members {
     ) -> Result<(), Failure> {
         let flow = self.scan_table(txn, self.tables.current, from, &mut visit)?;
         match &self.tables.previous {
-            Some((table, boundary)) if flow.is_continue() => {
+            Some(PreviousTable { table, boundary }) if flow.is_continue() => {
                 self.scan_table(txn, *table, from.max(boundary), &mut visit).map(drop)
             }
             _ => Ok(()),
@@ -294,7 +316,8 @@ impl Members {
             return Ok(self.tables);
         }
         if self.len() == 0 {
-            return self.clear(txn).map(|()| self.tables);
+            self.clear(txn)?;
+            return Ok(self.tables);
         }
 
         // Start a new table once the current one has too many tombstones.
@@ -302,35 +325,45 @@ impl Members {
         let tolerated =
             txn.config().max_tombstones_per_row * current.rows + txn.config().max_ignored_tombstones;
         if previous.is_none() && current.deletions > tolerated {
-            *previous = Some((std::mem::take(current), Blob::default()));
+            *previous = Some(PreviousTable { table: std::mem::take(current), boundary: Blob::default() });
         }
 
         // Move some members out of the previous table, in proportion to this command's deletions.
         let mut moves = MIN_MOVES.max(MOVES_PER_DELETION * self.deletions);
-        // This must not be the reason why a command fails.
-        while moves > 0
-            && (txn.budget.is_reduced() || !txn.is_half_spent())
-            && let Some((_, boundary)) = &self.tables.previous
-        {
+        while moves > 0 && self.tables.previous.is_some() {
+            // Moving must not make a command fail. One that exceeds a reduced budget is merely run again.
+            if !txn.budget.is_reduced() && txn.is_half_spent() {
+                break;
+            }
             let step = moves.min(MOVES_PER_STEP);
-            let (rows, next) = self.next_rows(txn, boundary, step)?;
-            let Some((mut old, _)) = self.tables.previous.take() else { break };
-            for row in &rows {
-                self.adopt(txn, row, |txn, from, to, _| txn.move_element(from, to))?;
-                if self.space == Space::Index {
-                    txn.delete_row(&row.key)?;
-                }
-                old.rows = old.rows.checked_sub(1).ok_or_else(malformed)?;
-                old.bytes = old.bytes.saturating_sub(row.subkey_len() + row.size);
-            }
-            match next {
-                Some(boundary) => self.tables.previous = Some((old, boundary)),
-                None if old.rows == 0 => txn.delete_row(&keys::guard(self.space, self.slot, old.id))?,
-                None => return Err(malformed()),
-            }
+            self.move_rows(txn, step)?;
             moves -= step;
         }
         Ok(self.tables)
+    }
+
+    /// Moves about `count` rows from the previous table to the current one, and advances the boundary past them.
+    fn move_rows(&mut self, txn: &mut Txn<'_>, count: u64) -> Result<(), Failure> {
+        let Some(PreviousTable { mut table, boundary }) = self.tables.previous.clone() else { return Ok(()) };
+        let (rows, next_boundary) = self.next_rows(txn, &boundary, count)?;
+
+        // Without a previous table, every subkey belongs to the current one.
+        self.tables.previous = None;
+        for row in &rows {
+            self.adopt(txn, row, |txn, from, to, _| txn.move_element(from, to))?;
+            if self.space == Space::Index {
+                txn.delete_row(&row.key)?;
+            }
+            table.rows = table.rows.checked_sub(1).ok_or_else(malformed)?;
+            table.bytes = table.bytes.saturating_sub(row.subkey_len() + row.size);
+        }
+
+        match next_boundary {
+            Some(boundary) => self.tables.previous = Some(PreviousTable { table, boundary }),
+            None if table.rows == 0 => txn.delete_row(&keys::guard(self.space, self.slot, table.id))?,
+            None => return Err(malformed()),
+        }
+        Ok(())
     }
 
     /// Returns about `count` rows from the boundary `from` on, and the next boundary if there are more.
@@ -339,6 +372,7 @@ impl Members {
         let mut weight = 0;
         let mut next = None;
         self.scan(txn, from, |row| {
+            // The header holds only the start of a subkey, so rows that share that start have to move together.
             if weight >= count && rows.last().is_some_and(|last| last.boundary() != row.boundary()) {
                 next = Some(row.boundary().to_vec().into());
                 return Ok(ControlFlow::Break(()));
@@ -364,7 +398,10 @@ impl Members {
         }
         match self.space {
             Space::Values => transfer(txn, &row.key, &key, row.size),
-            Space::Index => txn.budget.charge_row().and_then(|()| txn.put(&key, &row.contents)),
+            Space::Index => {
+                txn.budget.charge_row()?;
+                txn.put(&key, &row.contents)
+            }
         }
     }
 
@@ -391,7 +428,10 @@ impl Members {
                 let meta = Meta { version: sequence, checksum: checksum(&value), ..Meta::default() };
                 txn.put_element(key, meta, value)
             }
-            Space::Index => txn.budget.charge_work(value.len() as u64).and_then(|()| txn.put(key, &value)),
+            Space::Index => {
+                txn.budget.charge_work(value.len() as u64)?;
+                txn.put(key, &value)
+            }
         }
     }
 }
