@@ -1,7 +1,16 @@
-//! Raises the versions of groups, and empties them, for a restore.
+//! Prepares the groups of a cluster for a restore: raises their versions, and empties them.
 //!
-//! The versions also fence the restores into a cluster that awaits one. Each [`Attempt`] skips at least [`SKIPPED_VERSIONS`],
-//! and writes only while no more have been skipped. A restore that has hung therefore cannot write into the result of the next one.
+//! # Why versions are raised
+//!
+//! A client may hold the `ETag` 500 of a key from before the disaster. If the restored cluster counted from 1 again, another
+//! value could get the version 500, and the client's `If-Match` would pass. So a restore continues at least
+//! [`SKIPPED_VERSIONS`] above every version in its backup.
+//!
+//! # How versions fence a restore that has hung
+//!
+//! Suppose that restore A hangs, the operator starts restore B, and A wakes up. A must not write into the result of B.
+//! Each [`Attempt`] therefore has a *fence*, which is `SKIPPED_VERSIONS` above the version at which it began, and a group refuses
+//! its writes once the group's version has reached that fence. B has raised every group by at least as much, so A fails.
 
 use super::loader::encode;
 use super::lock::persist;
@@ -22,7 +31,8 @@ pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
     let mut groups = Vec::new();
     let mut missing = slots.clone();
     while let Some(slot) = first_slot(&missing) {
-        let group: GroupSummary = codec::decode(&send(client, RestoreCommand::Describe { slot })?.into())
+        let reply = send(client, RestoreCommand::Describe { slot })?;
+        let group: GroupSummary = codec::decode(&reply.into())
             .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))?;
         missing = missing.difference(&group.slots);
         groups.push(group);
@@ -32,13 +42,15 @@ pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
 
 /// Returns the version of the last write in any of the groups that own `slots`.
 pub fn highest_version(client: &Client, slots: &SlotSet) -> Result<u64> {
-    Ok(describe(client, slots)?.iter().map(|group| group.version).max().unwrap_or(0))
+    let groups = describe(client, slots)?;
+    Ok(groups.iter().map(|group| group.version).max().unwrap_or(0))
 }
 
 /// Makes the owners of `slots` continue far above the `highest` version in a backup, because clients may also have seen the
 /// versions of writes that it lacks.
 pub fn continue_above(client: &Client, slots: &SlotSet, highest: u64) -> Result<()> {
-    raise(client, slots, far_above(plausible(highest))?)
+    let version = far_above(plausible(highest))?;
+    raise(client, slots, version)
 }
 
 /// Returns the version at which a restore continues. It is random, so that two restores of one backup do not give the same
@@ -52,6 +64,7 @@ fn plausible(version: u64) -> u64 {
     version.min(MAX_RAISED_VERSION / 2)
 }
 
+/// Raises the version of every owner of `slots` to at least `version`.
 fn raise(client: &Client, slots: &SlotSet, version: u64) -> Result<()> {
     settle(
         client,
@@ -64,13 +77,15 @@ fn raise(client: &Client, slots: &SlotSet, version: u64) -> Result<()> {
 /// A restore into a cluster that awaits one. Its methods fail with [`ErrorCode::Locked`] once another has begun.
 #[derive(Debug, Clone, Copy)]
 pub struct Attempt {
+    /// The version at which a group stops accepting the writes of this attempt.
     fence: u64,
 }
 
 impl Attempt {
     /// Ends all earlier attempts, and continues above the `highest` version in the backup.
     pub fn begin(client: &Client, highest: u64) -> Result<Attempt> {
-        let version = far_above(plausible(highest).max(highest_version(client, &SlotSet::all())?))?;
+        let in_cluster = highest_version(client, &SlotSet::all())?;
+        let version = far_above(plausible(highest).max(in_cluster))?;
         raise(client, &SlotSet::all(), version)?;
         Ok(Attempt { fence: version + SKIPPED_VERSIONS })
     }
@@ -103,7 +118,8 @@ impl Attempt {
     }
 }
 
-/// Sends `command` to the owners of `slots` until each `is_settled`. Slots may migrate meanwhile.
+/// Sends `command` to the owners of `slots` until each `is_settled`. One round is not enough, because slots may migrate from a
+/// group that has not had the command to one that has. `command` gets a slot of the group, by which it is routed.
 fn settle(
     client: &Client,
     slots: &SlotSet,
