@@ -1,7 +1,13 @@
 //! The cluster of the server that is installed on this machine, as its settings file describes it.
 //!
-//! Client commands take only addresses and credentials from the file, so no setting of the server changes what they do. They
-//! use these credentials for no other cluster. Nodes never read the file: one that is started by hand must not join.
+//! On a server that was set up with the package, `catstore status` needs no options: it finds the address, the token file and
+//! the certificate authority in the server's settings. With `CATSTORE_PORT=7000` and `CATSTORE_PEERS=a,b,c`, it tries
+//! `127.0.0.1:7000`, and then `a:7000`, `b:7000` and `c:7000`.
+//!
+//! - Client commands take only addresses and credentials from the file, so no setting of the server changes what they do.
+//! - The admin token must not leak to a mistyped `--master`. The credentials are therefore used only for addresses that are known
+//!   to belong to this cluster.
+//! - Nodes never read the file, because a node that is started by hand must not join the cluster.
 
 use super::options::{AuthArgs, has_port, parse_peer, read_error};
 use crate::client::{Client, DEFAULT_PORT};
@@ -41,36 +47,21 @@ impl InstalledCluster {
         let port = variables.get("CATSTORE_PORT").map_or(Ok(DEFAULT_PORT), |text| text.parse());
         let port =
             port.map_err(|error| Error::new(ErrorCode::Usage, "invalid CATSTORE_PORT").cause(error))?;
-        let list = |name: &str, port: u16| -> Result<Vec<String>> {
-            let texts = variables.get(name).into_iter().flat_map(|list| list.split(',')).map(without_scheme);
-            texts.filter(|text| !text.is_empty()).map(|text| parse_peer(text, port)).collect()
-        };
-
-        // The server is reached where it listens, unless its certificate rules that out.
-        let is_wildcard = |host: &str| host_of(host).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
-        let host = variables.get("CATSTORE_HOST").filter(|host| !is_wildcard(host));
-        let host = host.map_or("127.0.0.1", |host| host_of(host));
-        let mut aliases = Vec::new();
-        if names.is_empty() || names.iter().any(|name| name == host) {
-            aliases.push(address::join(host, port));
-        }
-        aliases.extend(list("CATSTORE_ADVERTISE", port)?);
-        let remote_names = names.iter().filter(|name| !name.starts_with('*') && !is_loopback(name));
-        aliases.extend(remote_names.map(|name| address::join(name, port)));
-        aliases.push(address::join(host, port));
-        if is_loopback(host) {
-            aliases.push(address::join("localhost", port));
-        }
-
-        let peers = list("CATSTORE_PEERS", port)?;
+        let own_addresses = own_addresses(variables, names, port)?;
+        let peers = address_list(variables, "CATSTORE_PEERS", port)?;
         let has_server = !peers.is_empty();
-        let mut addresses = list("CATSTORE_MASTER", DEFAULT_PORT)?;
+
+        // Unless the file names a master, try this machine first, and then its peers.
+        let mut addresses = address_list(variables, "CATSTORE_MASTER", DEFAULT_PORT)?;
+        let is_client_only = !addresses.is_empty() && !has_server;
         if addresses.is_empty() {
-            addresses.push(aliases[0].clone());
-            addresses.extend(peers.iter().filter(|peer| **peer != aliases[0]).cloned());
-        } else if !has_server {
-            aliases.clear();
+            let own = &own_addresses[0];
+            addresses.push(own.clone());
+            addresses.extend(peers.iter().filter(|peer| *peer != own).cloned());
         }
+
+        // A node on a machine that is only a client of the cluster belongs to some other cluster.
+        let mut aliases = if is_client_only { Vec::new() } else { own_addresses };
         aliases.extend(peers);
 
         // A service runs in the root directory.
@@ -98,22 +89,22 @@ impl InstalledCluster {
             return connect(&addresses, &auth);
         }
 
-        // Other addresses get the credentials only if they need some, and the cluster has since gained them as members.
+        // The addresses may belong to another cluster, so try them without the credentials of this one.
         let refusal = match connect(named, given) {
-            Err(error)
-                if matches!(error.code(), ErrorCode::Unauthorized | ErrorCode::Forbidden)
-                    && auth != *given =>
-            {
-                error
-            }
-            result => return result,
+            Ok(client) => return Ok(client),
+            Err(error) => error,
         };
+        let lacks_credentials = matches!(refusal.code(), ErrorCode::Unauthorized | ErrorCode::Forbidden);
+        if !lacks_credentials || auth == *given {
+            return Err(refusal);
+        }
+
+        // They may be members that have joined since the file was written. The cluster knows.
         if let Ok(client) = connect(&self.addresses, &auth) {
             let view = client.cached_view();
+            let workers = view.groups.iter().flat_map(|group| &group.members);
             known.extend(view.masters.iter().cloned());
-            known.extend(
-                view.groups.iter().flat_map(|group| &group.members).map(|member| member.address.clone()),
-            );
+            known.extend(workers.map(|member| member.address.clone()));
         }
         match find_all(named, &known) {
             Some(addresses) => connect(&addresses, &auth),
@@ -142,20 +133,57 @@ impl InstalledCluster {
     }
 }
 
+/// Returns the addresses of the server on this machine, of which the first is the best. `names` are those in its certificate.
+fn own_addresses(variables: &Variables, names: &[String], port: u16) -> Result<Vec<String>> {
+    let host = match variables.get("CATSTORE_HOST") {
+        Some(host) if !is_wildcard(host) => host_of(host),
+        _ => "127.0.0.1",
+    };
+    let listening = address::join(host, port);
+    let mut addresses = Vec::new();
+
+    // The server is reached where it listens, unless its certificate rules that out.
+    if names.is_empty() || names.iter().any(|name| name == host) {
+        addresses.push(listening.clone());
+    }
+    addresses.extend(address_list(variables, "CATSTORE_ADVERTISE", port)?);
+    let remote_names = names.iter().filter(|name| !name.starts_with('*') && !is_loopback(name));
+    addresses.extend(remote_names.map(|name| address::join(name, port)));
+    addresses.push(listening);
+    if is_loopback(host) {
+        addresses.push(address::join("localhost", port));
+    }
+    Ok(addresses)
+}
+
+/// Parses the comma-separated addresses in the variable `name`. Those without a port get `port`.
+fn address_list(variables: &Variables, name: &str, port: u16) -> Result<Vec<String>> {
+    let Some(list) = variables.get(name) else { return Ok(Vec::new()) };
+    let texts = list.split(',').map(without_scheme).filter(|text| !text.is_empty());
+    texts.map(|text| parse_peer(text, port)).collect()
+}
+
+fn is_wildcard(host: &str) -> bool {
+    host_of(host).parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
+}
+
 fn without_scheme(text: &str) -> &str {
     text.trim().trim_start_matches("https://").trim_end_matches('/')
 }
 
 /// Looks up each of the `named` addresses among the `known` ones. A bare host matches any port.
 fn find_all(named: &[String], known: &[String]) -> Option<Vec<String>> {
-    let find = |text: &str| {
-        let wanted = parse_peer(text, DEFAULT_PORT).ok()?;
-        known
-            .iter()
-            .find(|known| **known == wanted || !has_port(text) && host_of(known) == host_of(&wanted))
-            .cloned()
+    named.iter().map(|text| find(without_scheme(text), known)).collect()
+}
+
+fn find(text: &str, known: &[String]) -> Option<String> {
+    let wanted = parse_peer(text, DEFAULT_PORT).ok()?;
+    let found = if has_port(text) {
+        known.iter().find(|address| **address == wanted)
+    } else {
+        known.iter().find(|address| host_of(address) == host_of(&wanted))
     };
-    named.iter().map(|text| find(without_scheme(text))).collect()
+    found.cloned()
 }
 
 #[cfg(test)]
