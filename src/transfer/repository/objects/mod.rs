@@ -1,5 +1,8 @@
-//! The objects of a repository, in a directory or in S3. All methods block, and wait out the failures of a bucket
-//! that may pass.
+//! The *objects* of a repository: named blobs that are written once, such as a chunk of a base or a piece of a log.
+//!
+//! [`Objects`] hides whether they are files in a directory or objects in an S3 bucket. The library `object_store` is
+//! asynchronous and the rest of `transfer` is not, so every method blocks on a small runtime of its own. A directory reports a
+//! failure at once. A bucket fails now and then, so its requests are [repeated](s3) for as long as the failure may pass.
 
 mod cache;
 mod directory;
@@ -52,11 +55,13 @@ impl<'a> From<&'a ObjectMeta> for Listed<'a> {
     }
 }
 
+/// The place where a repository keeps its objects.
 pub struct Objects {
     /// The location, for messages.
     pub name: String,
     store: Store,
     runtime: Runtime,
+    /// See [`Objects::keep_downloads`].
     cache: Mutex<Option<Cache>>,
 }
 
@@ -124,6 +129,7 @@ impl Objects {
         }
     }
 
+    /// Stores an object durably. A reader sees all of it or nothing.
     pub(super) fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
         match &self.store {
             Store::Directory(files, root) => {
@@ -136,6 +142,8 @@ impl Objects {
         }
     }
 
+    /// Returns the contents of an object.
+    ///
     /// # Errors
     ///
     /// [`ErrorCode::Corrupt`] if the object is missing or too large, [`ErrorCode::Unauthorized`] if keys that cannot be
@@ -181,24 +189,25 @@ impl Objects {
         mut visit: impl FnMut(&T, Bytes) -> Result<()>,
     ) -> Result<()> {
         std::thread::scope(|scope| {
-            let (sender, fetched) = sync_channel(0);
-            let mut located = objects.iter().map(&locate).peekable();
+            // A second thread fetches the next group while this one is visited. It ends when the receiver is dropped.
+            let (sender, groups) = sync_channel(0);
+            let mut locations = objects.iter().map(&locate);
             scope.spawn(move || {
-                while located.peek().is_some() {
-                    let mut bytes = 0;
-                    let next =
-                        || located.next_if(|_| bytes < READ_AHEAD_BYTES).inspect(|(_, size)| bytes += size);
-                    let paths: Vec<_> = std::iter::from_fn(next).take(READ_AHEAD_OBJECTS).collect();
-                    let reads = future::join_all(paths.iter().map(|(path, _)| self.fetch(path)));
+                loop {
+                    let paths = next_group(&mut locations);
+                    if paths.is_empty() {
+                        return;
+                    }
+                    let reads = future::join_all(paths.iter().map(|path| self.fetch(path)));
                     if sender.send(self.runtime.block_on(reads)).is_err() {
                         return;
                     }
                 }
             });
-            objects
-                .iter()
-                .zip(fetched.into_iter().flatten())
-                .try_for_each(|(object, bytes)| visit(object, bytes?))
+            for (object, contents) in objects.iter().zip(groups.into_iter().flatten()) {
+                visit(object, contents?)?;
+            }
+            Ok(())
         })
     }
 
@@ -240,6 +249,20 @@ impl Objects {
         Error::new(ErrorCode::Io, format!("cannot {action} {}: {}", self.name, sanitize(&root_cause(cause))))
             .hint("check the directory and its free space")
     }
+}
+
+/// Takes the paths of the objects that are fetched together. Each location is a path and a size in bytes.
+fn next_group(locations: &mut impl Iterator<Item = (String, u64)>) -> Vec<String> {
+    let mut paths = Vec::new();
+    let mut bytes = 0;
+    for (path, size) in locations {
+        paths.push(path);
+        bytes += size;
+        if paths.len() == READ_AHEAD_OBJECTS || bytes >= READ_AHEAD_BYTES {
+            break;
+        }
+    }
+    paths
 }
 
 /// Reads the object `path` from its `location` in `store`. The outer error concerns the request, and the inner one the object.
