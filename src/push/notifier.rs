@@ -1,14 +1,34 @@
-//! Follows the change feed on behalf of this node's Redis clients: it publishes keyspace notifications to the
-//! subscribers here, and invalidates client-side caches.
+//! Follows the change feed on behalf of this node's Redis clients, to publish keyspace notifications and to invalidate
+//! client-side caches.
 //!
-//! A notifier is one task, which exists only while a client holds an [`Interest`]. It flushes all caches whenever it
-//! may have missed a change, and keeps doing so for as long as it may be missing some. Subscribers that may have
-//! missed a notification are disconnected.
+//! A client of this node has cached the key `a`, and another client changes `a` through another node. Only the group's log
+//! shows that. So each node runs a *notifier*: a task that watches the log, and tells its own clients. The task exists only while
+//! a client holds an [`Interest`].
 //!
-//! The tokens of a database have a notifier that follows only its groups, and that keeps those of its sub-databases running.
-//! All other tokens share the *general* one, which
-//! cannot start while any group is down. Until it can, their subscribers are served by the notifiers of the databases that
-//! their channels name.
+//! # Gaps
+//!
+//! A watch can break, and changes are then missed. A cache that misses a change would be wrong for ever, so the notifier flushes
+//! all caches after a gap, and once a second while a group is silent. A notification cannot be made up for, so subscribers are
+//! disconnected after a gap, as they would be by a Redis that restarts.
+//!
+//! # Which notifier serves whom
+//!
+//! A watch cannot start while one of its groups is down, and an application must not depend on the groups of others. So there
+//! are several notifiers:
+//!
+//! | Notifier | Follows | Serves |
+//! |---|---|---|
+//! | Of a database | The groups of that database | The tokens of the database |
+//! | Of a sub-database, kept running by that of its parent | The group of the sub-database | The tokens of the parent |
+//! | The *general* one | All groups | All other tokens |
+//!
+//! Until the general notifier can start, its subscribers are served by the notifiers of the databases that their channels name.
+//!
+//! # Barriers
+//!
+//! A client that subscribes must get exactly the changes after its `SUBSCRIBE`, although the notifier may lag. The client
+//! therefore waits at a *barrier*: the notifier asks the groups where their logs end, delivers everything up to there, and
+//! then lets the client pass.
 
 use super::{Push, Watcher};
 use crate::access::{Caller, Databases};
@@ -29,12 +49,13 @@ use tokio::sync::{Notify, oneshot};
 const TICK: Duration = Duration::from_millis(250);
 /// How long the groups may take to report the ends of their logs. Clients retry after about two seconds.
 const CUT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How long a client waits for the notifier.
-const CLIENT_TIMEOUT: Duration = Duration::from_millis(1700);
+/// How long a client waits for the notifier, which must have had the time to give up on the groups.
+const CLIENT_TIMEOUT: Duration = CUT_TIMEOUT.saturating_add(Duration::from_millis(200));
 /// Caches are flushed once a group has been silent for this long, which is more than an election takes.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
 /// The watch starts over if it has not caught up within this time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often caches are flushed while changes may be missed.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the notifier shares with the clients.
@@ -50,11 +71,27 @@ pub(super) struct Notifier {
 
 #[derive(Default)]
 struct State {
-    /// The number of interests, by [`Purpose`].
-    interests: [usize; 2],
+    /// The numbers of interests, by [`Purpose`].
+    subscribers: usize,
+    trackers: usize,
     is_running: bool,
     /// Each is dropped once the notifier has delivered the changes that preceded it.
     barriers: Vec<oneshot::Sender<()>>,
+}
+
+impl State {
+    fn interests(&mut self, purpose: Purpose) -> &mut usize {
+        match purpose {
+            Purpose::Notifications => &mut self.subscribers,
+            Purpose::Tracking => &mut self.trackers,
+        }
+    }
+}
+
+/// Barriers that wait for the watch to reach the ends of the logs. Dropping this lets their clients pass.
+struct PendingSync {
+    _barriers: Vec<oneshot::Sender<()>>,
+    deadline: Instant,
 }
 
 /// Why a client needs the change feed.
@@ -66,11 +103,14 @@ pub(super) enum Purpose {
 }
 
 /// Keeps the notifier running.
-pub(super) struct Interest(Arc<Notifier>, Purpose);
+pub(super) struct Interest {
+    notifier: Arc<Notifier>,
+    purpose: Purpose,
+}
 
 impl Drop for Interest {
     fn drop(&mut self) {
-        self.0.state.lock().interests[self.1 as usize] -= 1;
+        *self.notifier.state.lock().interests(self.purpose) -= 1;
     }
 }
 
@@ -110,7 +150,7 @@ impl Notifier {
     /// Marks the task as finished if nobody needs it, and returns whether it did.
     fn retire(&self) -> bool {
         let mut state = self.state.lock();
-        if state.interests == [0, 0] {
+        if state.subscribers == 0 && state.trackers == 0 {
             *state = State::default();
         }
         !state.is_running
@@ -195,26 +235,32 @@ impl Push {
         purpose: Purpose,
     ) -> Interest {
         let mut state = notifier.state.lock();
-        state.interests[purpose as usize] += 1;
-        if !std::mem::replace(&mut state.is_running, true) {
+        *state.interests(purpose) += 1;
+        if !state.is_running {
+            state.is_running = true;
             tokio::task::spawn_local(Arc::clone(self).run_notifier(Arc::clone(notifier)));
         }
-        Interest(Arc::clone(notifier), purpose)
+        Interest { notifier: Arc::clone(notifier), purpose }
     }
 
     fn needs_feed(&self, notifier: &Notifier) -> bool {
-        let [notifications, tracking] = notifier.state.lock().interests;
-        let has_channels =
-            || self.own_flags(notifier).has_channels() || self.shared_flags(notifier).has_channels();
-        tracking > 0 || notifications > 0 && has_channels()
+        let State { subscribers, trackers, .. } = *notifier.state.lock();
+        if trackers > 0 {
+            return true;
+        }
+        subscribers > 0
+            && (self.own_flags(notifier).has_channels() || self.shared_flags(notifier).has_channels())
     }
 
+    /// Runs one watch after another, for as long as a client has an interest.
     async fn run_notifier(self: Arc<Self>, notifier: Arc<Notifier>) {
         let notifier = &*notifier;
         let mut has_gap = false;
         let mut sub_notifiers = SubNotifiers::default();
         while !notifier.retire() && !self.host.is_stopping() {
             let barriers = notifier.take_barriers();
+
+            // While notifications are turned off, subscribers miss nothing.
             if !self.needs_feed(notifier) {
                 has_gap = false;
                 sub_notifiers = SubNotifiers::default();
@@ -222,6 +268,8 @@ impl Push {
                 let _ = clock::timeout(TICK, notifier.wake.notified()).await;
                 continue;
             }
+
+            // A new watch starts at the ends of the logs, so the barriers have passed, and earlier changes are missed.
             self.keep_sub_notifiers(notifier, &mut sub_notifiers);
             let started = self.watch_everything(notifier.database, CUT_TIMEOUT).await;
             self.tracking(self.owner_of(notifier)).flush();
@@ -231,15 +279,15 @@ impl Push {
             notifier.is_following.store(started.is_ok(), Ordering::Relaxed);
             has_gap = true;
             drop(barriers);
-            match started {
-                Ok(watcher) => {
-                    if let Err(error) = self.follow(notifier, watcher, &mut sub_notifiers).await {
-                        log::debug!("the watch for Redis clients starts over: {error}");
-                    }
-                    notifier.is_following.store(false, Ordering::Relaxed);
-                }
-                Err(_) => tokio::time::sleep(FLUSH_INTERVAL).await,
+            let Ok(watcher) = started else {
+                tokio::time::sleep(FLUSH_INTERVAL).await;
+                continue;
+            };
+
+            if let Err(error) = self.follow(notifier, watcher, &mut sub_notifiers).await {
+                log::debug!("the watch for Redis clients starts over: {error}");
             }
+            notifier.is_following.store(false, Ordering::Relaxed);
         }
     }
 
@@ -250,13 +298,16 @@ impl Push {
         mut watcher: Watcher,
         sub_notifiers: &mut SubNotifiers,
     ) -> Result<()> {
-        let mut syncing = None;
+        let mut pending_sync: Option<PendingSync> = None;
         let mut flushed_at = Instant::now();
-        while self.needs_feed(notifier)
-            && syncing.as_ref().is_none_or(|(_, deadline)| Instant::now() < *deadline)
-        {
+        while self.needs_feed(notifier) {
+            if pending_sync.as_ref().is_some_and(|sync| Instant::now() >= sync.deadline) {
+                break;
+            }
+
+            // Ask where the logs end, for the clients that wait at a barrier. If that fails, they pass at once.
             let mut events = Vec::new();
-            if syncing.is_none() {
+            if pending_sync.is_none() {
                 let barriers = notifier.take_barriers();
                 self.keep_sub_notifiers(notifier, sub_notifiers);
                 // Trying would only hold up the other groups if one is out of reach.
@@ -265,9 +316,12 @@ impl Push {
                     && let Ok(first) = watcher.sync(CUT_TIMEOUT).await
                 {
                     events = first;
-                    syncing = Some((barriers, Instant::now() + SYNC_TIMEOUT));
+                    pending_sync =
+                        Some(PendingSync { _barriers: barriers, deadline: Instant::now() + SYNC_TIMEOUT });
                 }
             }
+
+            // Deliver the next events.
             if events.is_empty() {
                 tokio::select! {
                     biased;
@@ -277,9 +331,12 @@ impl Push {
             }
             self.deliver_events(notifier, &events).await;
             if events.iter().any(|event| event.kind == EventKind::Synced) {
-                syncing = None;
+                pending_sync = None;
+                // More barriers may have arrived meanwhile.
                 notifier.wake.notify_one();
             }
+
+            // A silent group may be changing keys that clients have cached.
             if watcher.silence() >= MAX_SILENCE && flushed_at.elapsed() >= FLUSH_INTERVAL {
                 self.tracking(self.owner_of(notifier)).flush();
                 flushed_at = Instant::now();
@@ -288,6 +345,7 @@ impl Push {
         Ok(())
     }
 
+    /// Invalidates the caches that `events` affect, and publishes their notifications.
     async fn deliver_events(&self, notifier: &Notifier, events: &[Event]) {
         let trackers = self.tracking(self.owner_of(notifier));
         let mut changes = Vec::new();
