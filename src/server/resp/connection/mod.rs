@@ -345,17 +345,24 @@ impl Client {
     }
 
     /// Delivers pending messages, and executes all complete requests in the input buffer.
+    ///
+    /// Most requests are not executed one by one. They are collected in the *pipeline*, which is executed when it is full or
+    /// when no more input has arrived, so that its writes share one commit.
     async fn process_input(&mut self) -> io::Result<()> {
         if self.session.node.is_cut_off() {
             return Err(self.transport.hang_up());
         }
         self.refresh_caller();
+
+        // What others have sent to this client precedes the replies to its next requests.
         if self.subscriber.is_some() {
             Box::pin(self.deliver_messages()).await?;
         }
         if self.listing.inbox.is_pending() {
             Box::pin(self.deliver_invalidations()).await?;
         }
+
+        // Parse and process one request after another, until the input ends.
         let before = self.requests;
         let mut arguments = std::mem::take(&mut self.spare_arguments);
         while !self.session.closing {
@@ -369,74 +376,10 @@ impl Client {
                 self.account_for_skipped_input().await;
             }
             match parsed {
-                Ok(true) => {
-                    if pause::may_be_active() {
-                        Box::pin(self.wait_while_paused(&arguments)).await?;
-                    }
-                    // The token may have changed while the previous request was executing.
-                    if self.requests != before && self.pipeline.is_empty() {
-                        self.refresh_caller();
-                    }
-                    self.requests += 1;
-                    let mode = self.session.reply_mode;
-                    if mode == ReplyMode::SkipNext {
-                        self.session.reply_mode = ReplyMode::Skipping;
-                    }
-                    let overrode_caching = self.session.overrides_caching;
-
-                    // Add the request to the pipeline. One that cannot join it is answered now, after those before it.
-                    let size = size_of_request(&arguments);
-                    match self.look_up(&arguments, size) {
-                        Ok(spec) => {
-                            let call = self.transaction.call(&self.session, spec);
-                            if self.session.node.push.has_monitors() {
-                                journal::feed_monitors(&self.session, call, &arguments);
-                            }
-                            match self.enqueue(spec, &arguments, size, true) {
-                                Some(request) => {
-                                    Box::pin(self.handle(request, call, std::mem::take(&mut arguments)))
-                                        .await?
-                                }
-                                None => self.journal.push(call, &mut arguments),
-                            }
-                        }
-                        Err(error) => Box::pin(self.reject(std::mem::take(&mut arguments), error)).await?,
-                    }
-
-                    // End the settings that apply to one command only.
-                    if overrode_caching && !self.transaction.is_open() {
-                        self.session.overrides_caching &=
-                            self.last_command.is_some_and(|spec| spec.has(Behavior::KeepsCachingOverride));
-                    }
-                    if self.session.reply_mode == ReplyMode::Skipping {
-                        self.session.reply_mode = ReplyMode::On;
-                    }
-                    arguments.clear();
-                    arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
-
-                    // Execute the pipeline if it is full, or if the reply must be omitted.
-                    if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
-                        self.execute_pipeline(mode == ReplyMode::On).await?;
-                        // The client can use these replies while the next pipeline commits. One that caches values
-                        // must get its invalidations first.
-                        if self.tracking.is_none() {
-                            self.transport.write_now().transpose()?;
-                        }
-                    }
-                    if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
-                        tokio::task::yield_now().await;
-                    }
-                }
+                Ok(true) => self.process_request(&mut arguments, self.requests == before).await?,
                 // A commit is far slower than a read, so the requests that have arrived join the pipeline first.
                 Ok(false) if !self.pipeline.is_empty() => {
-                    let has_answered = self.requests - before > self.journal.unrecorded() as u64;
-                    let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
-                    if has_answered {
-                        self.publish_progress(self.journal.last_name);
-                    }
-                    if !may_read || !self.transport.read_now() {
-                        self.execute_pipeline_until_input(has_answered).await?;
-                    }
+                    self.read_on_or_execute(self.requests - before).await?
                 }
                 Ok(false) => {
                     if self.burst.is_none() || !self.continue_burst() {
@@ -455,6 +398,86 @@ impl Client {
         // A client must not find the old value in its cache after its own write.
         if self.tracking.is_some() && self.pipeline.is_empty() {
             Box::pin(self.deliver_invalidations()).await?;
+        }
+        Ok(())
+    }
+
+    /// Adds a request to the pipeline, or answers it. Leaves `arguments` empty. `is_first` says whether it is the first request
+    /// of this input.
+    async fn process_request(&mut self, arguments: &mut Arguments, is_first: bool) -> io::Result<()> {
+        if pause::may_be_active() {
+            Box::pin(self.wait_while_paused(arguments)).await?;
+        }
+        // The token may have changed while the previous request was executing.
+        if !is_first && self.pipeline.is_empty() {
+            self.refresh_caller();
+        }
+        self.requests += 1;
+
+        // `CLIENT REPLY SKIP` and `CLIENT CACHING` apply to the command after them, which may be this one.
+        let mode = self.session.reply_mode;
+        if mode == ReplyMode::SkipNext {
+            self.session.reply_mode = ReplyMode::Skipping;
+        }
+        let overrode_caching = self.session.overrides_caching;
+
+        // Add the request to the pipeline. One that cannot join it is answered now, after those before it.
+        let size = size_of_request(arguments);
+        match self.look_up(arguments, size) {
+            Ok(spec) => {
+                let call = self.transaction.call(&self.session, spec);
+                if self.session.node.push.has_monitors() {
+                    journal::feed_monitors(&self.session, call, arguments);
+                }
+                match self.enqueue(spec, arguments, size, true) {
+                    Some(request) => Box::pin(self.handle(request, call, std::mem::take(arguments))).await?,
+                    None => self.journal.push(call, arguments),
+                }
+            }
+            Err(error) => Box::pin(self.reject(std::mem::take(arguments), error)).await?,
+        }
+        self.end_settings_for_one_command(overrode_caching);
+        arguments.clear();
+        arguments.shrink_to(MAX_RETAINED_ARGUMENTS);
+
+        // Execute the pipeline if it is full, or if the reply must be omitted.
+        if mode != ReplyMode::On || self.pipeline.is_full(self.transport.pending_request_bytes) {
+            self.execute_pipeline(mode == ReplyMode::On).await?;
+            // The client can use these replies while the next pipeline commits. One that caches values must get its
+            // invalidations first.
+            if self.tracking.is_none() {
+                self.transport.write_now().transpose()?;
+            }
+        }
+        if self.requests.is_multiple_of(REQUESTS_PER_TURN) {
+            tokio::task::yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Ends `CLIENT REPLY SKIP` and `CLIENT CACHING` after the command that they applied to. A transaction counts as one command.
+    #[inline]
+    fn end_settings_for_one_command(&mut self, overrode_caching: bool) {
+        if overrode_caching && !self.transaction.is_open() {
+            let keeps_override =
+                self.last_command.is_some_and(|spec| spec.has(Behavior::KeepsCachingOverride));
+            self.session.overrides_caching &= keeps_override;
+        }
+        if self.session.reply_mode == ReplyMode::Skipping {
+            self.session.reply_mode = ReplyMode::On;
+        }
+    }
+
+    /// Reads more requests into the pipeline if they have arrived, and otherwise executes it. `processed` is the number of
+    /// requests since the input began, some of which may have been answered.
+    async fn read_on_or_execute(&mut self, processed: u64) -> io::Result<()> {
+        let has_answered = processed > self.journal.unrecorded() as u64;
+        let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
+        if has_answered {
+            self.publish_progress(self.journal.last_name);
+        }
+        if !may_read || !self.transport.read_now() {
+            self.execute_pipeline_until_input(has_answered).await?;
         }
         Ok(())
     }
