@@ -142,6 +142,11 @@ impl DiskAdmission {
         self.admitted += bytes;
     }
 
+    /// Returns whether [`DiskAdmission::admit`] would accept a write.
+    pub fn would_admit(mut self, grows: bool) -> bool {
+        self.admit(0, grows).is_ok()
+    }
+
     /// Admits a write of `bytes`. A write that frees space (`grows` is false) may use most of the reserve.
     ///
     /// # Errors

@@ -137,12 +137,12 @@ impl<'a> Batch<'a> {
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
-        let has_disk_space = || { self.space }.admit(0, true).is_ok();
+        let has_disk_space = || self.space.would_admit(true);
         let result = execute::catch_panic(|| {
             let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.shortages, body)?;
             // Reads keep working when not even deletions are admitted. No migration makes progress then either.
             if let Some(example) = txn.take_whole_use()
-                && { self.space }.admit(0, false).is_ok()
+                && self.space.would_admit(false)
             {
                 txn.mark_whole(example)?;
             }
@@ -440,7 +440,10 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Implements [`Evaluator::evaluate`]. If `callers` is given, also serves waiters after each transaction.
+    /// Implements [`Evaluator::evaluate`]: runs the transactions of `request` in order, for as long as they fit. The router
+    /// submits the rest again. Returns `None` if the first one needs more `effort`.
+    ///
+    /// If `callers` is given, also serves the blocked commands that each transaction has woken.
     fn evaluate_request(
         &mut self,
         request: &Request,
@@ -448,37 +451,33 @@ impl<'a> Batch<'a> {
         mut callers: Option<&mut Callers<'_, Response>>,
     ) -> Option<Response> {
         let applied: &Published = self.environment.applied;
-        let config = &applied.config;
-        let is_limited = request.caller.role == Role::Read;
-        let light = (effort == Effort::Light || is_limited).then(|| self.budget_for(request, Effort::Light));
-        let reply_target = request.reply_target_bytes.min(Limits::BOUNDED.reply_bytes as usize);
-        let mut response =
-            Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
-        let mut reply_bytes = 0;
-        let mut channel_bytes = 0;
-        let mut memory = None;
+        // With light effort, all transactions share one budget. A token that may only read never gets more.
+        let is_light = effort == Effort::Light || request.caller.role == Role::Read;
+        let light = is_light.then(|| self.budget_for(request, Effort::Light));
         let mut now_us = light.as_ref().map_or_else(self.elapsed_us, Budget::started_us);
         let turn_end_us = now_us.saturating_add(self.environment.turn_us);
+        let mut response =
+            Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
+        let mut size = ResponseSize::default();
         let mut receipt = Receipt::of(request);
-        for transaction in &request.transactions {
-            // Stop once the batch or the response is full. The router submits the rest again.
-            let exclusive = transaction.commands.iter().any(Command::is_exclusive);
-            let is_first = response.results.is_empty();
-            let has_capacity = if is_first {
-                self.overlay.committed_bytes() < config.batch_bytes || !self.has_effects
+
+        for (position, transaction) in request.transactions.iter().enumerate() {
+            // Stop once the batch, the response or the receipt is full.
+            let is_first = position == 0;
+            let is_exclusive = transaction.commands.iter().any(Command::is_exclusive);
+            let has_room = if is_first {
+                self.can_begin_request()
             } else {
                 !self.is_full_at(now_us) && now_us < turn_end_us
             };
-            let is_response_full = reply_bytes > reply_target
-                || channel_bytes >= MAX_CHANNEL_BYTES
-                || receipt.as_ref().is_some_and(Receipt::is_full) && !transaction.is_read_only();
-            if self.sealed || !has_capacity || is_response_full || (exclusive && self.has_effects) {
+            let is_receipt_full =
+                receipt.as_ref().is_some_and(Receipt::is_full) && !transaction.is_read_only();
+            if !has_room || (is_exclusive && self.has_effects) || size.is_full(request) || is_receipt_full {
                 response.stop = Some(Stop::Yield);
                 break;
             }
 
-            // Evaluate the transaction, and collect the messages that it has published.
-            self.memory = memory;
+            // Evaluate the transaction. Its reply is added to the memory that the response has reserved.
             let budget = if execute::is_internal(transaction) {
                 &Budget::internal(self.elapsed_us)
             } else if let Some(light) = &light {
@@ -486,47 +485,50 @@ impl<'a> Batch<'a> {
             } else {
                 &self.budget_for(request, effort)
             };
+            self.memory = response.memory.take();
             let result = self.evaluate_transaction((request, receipt.as_ref()), transaction, budget, |txn| {
                 execute::run(txn, transaction)
             });
+            response.memory = self.memory.take();
+            let had_effect = self.had_effect && result.is_ok();
+            self.sealed = self.is_long || (is_exclusive && self.has_effects);
+
+            // Pass on what it has done to others: cleanup, subscribers and blocked commands.
             if let [Command::Internal(command)] = &transaction.commands[..] {
                 self.record_cleanup(command, &result);
             }
-            let had_effect = self.had_effect && result.is_ok();
-            self.sealed = self.is_long || exclusive && self.has_effects;
-            reply_bytes += result.as_ref().map_or(0, Outcome::size);
-            if result.is_ok() && !self.messages.is_empty() {
-                reply_bytes += self.messages.iter().map(Message::size).sum::<usize>();
-                channel_bytes += self.messages.iter().map(Message::channel_cost).sum::<u64>();
-                response.publications.add(
-                    response.results.len(),
-                    transaction,
-                    &mut self.messages,
-                    &self.environment.applied.config.audience,
-                );
+            if let Ok(outcome) = &result {
+                size.add(outcome, &self.messages);
+                if !self.messages.is_empty() {
+                    response.publications.add(
+                        position,
+                        transaction,
+                        &mut self.messages,
+                        &applied.config.audience,
+                    );
+                }
             }
-
-            // Serve the blocked commands that it has woken.
-            // The waiters have reservations of their own.
-            memory = self.memory.take();
             if let Some(callers) = &mut callers {
                 self.wake_signaled(callers);
             }
 
-            // Record its cost and its result. If it needs a larger budget, decide where it runs next.
+            // Record its cost.
             let started_us = std::mem::replace(&mut now_us, (self.elapsed_us)());
-            if (LOGGED_EVALUATION_US..u64::MAX).contains(&now_us) && self.is_long {
+            if self.is_long && (LOGGED_EVALUATION_US..u64::MAX).contains(&now_us) {
                 log_long_transaction(transaction, now_us, result.is_ok());
             }
             response.cost.add_evaluation(now_us.saturating_sub(started_us), || transaction.fingerprint());
-            let position = response.results.len();
+
+            // Record its result. If it has none because it needs a larger budget, decide where it runs next.
             match response.add(result, applied) {
                 Ok(()) => response.cost.work += budget.take_work(),
                 Err(Failure::Storage(error)) => {
                     response.stop = Some(Stop::Retry(error.clone()));
                     self.fail(error);
                 }
-                Err(_) if is_first && is_limited => response.results.push(Err(too_expensive_for_a_reader())),
+                Err(_) if is_first && request.caller.role == Role::Read => {
+                    response.results.push(Err(too_expensive_for_a_reader()))
+                }
                 // The router runs it on a snapshot next time, where it holds up nobody and can be streamed.
                 Err(_) if effort == Effort::Heavy && suits_a_snapshot(transaction) => {
                     response.stop = Some(Stop::Yield)
@@ -534,7 +536,8 @@ impl<'a> Batch<'a> {
                 Err(_) if is_first && effort != Effort::Long => return None,
                 Err(_) => response.stop = Some(Stop::Yield),
             }
-            if let Some((receipt, result)) = receipt.as_mut().zip(response.results.get_mut(position))
+            if let Some(receipt) = &mut receipt
+                && let Some(result) = response.results.get_mut(position)
                 && let Err(error) =
                     receipt.add(result, had_effect, position + 1 == request.transactions.len())
             {
@@ -547,8 +550,37 @@ impl<'a> Batch<'a> {
         if let Some(receipt) = receipt.filter(Receipt::is_outdated) {
             self.update_receipt(request, receipt);
         }
-        response.memory = memory;
         Some(response)
+    }
+
+    /// Returns whether the first transaction of a request may run. Time is no obstacle, so that every request makes progress.
+    fn can_begin_request(&self) -> bool {
+        let has_room = self.overlay.committed_bytes() < self.environment.applied.config.batch_bytes;
+        !self.sealed && (has_room || !self.has_effects)
+    }
+}
+
+/// What the response to a request holds so far, in bytes.
+#[derive(Default)]
+struct ResponseSize {
+    /// The replies, and the messages that have been published.
+    reply_bytes: usize,
+    /// See [`Message::channel_cost`].
+    channel_bytes: u64,
+}
+
+impl ResponseSize {
+    fn add(&mut self, outcome: &Outcome, messages: &[Message]) {
+        self.reply_bytes += outcome.size();
+        for message in messages {
+            self.reply_bytes += message.size();
+            self.channel_bytes += message.channel_cost();
+        }
+    }
+
+    fn is_full(&self, request: &Request) -> bool {
+        let target_bytes = request.reply_target_bytes.min(Limits::BOUNDED.reply_bytes as usize);
+        self.reply_bytes > target_bytes || self.channel_bytes >= MAX_CHANNEL_BYTES
     }
 }
 
