@@ -23,6 +23,7 @@ fn archive_request(body: &[u8]) -> NodeRequest<'_> {
     NodeRequest::idempotent(Method::POST, "/admin/archive".to_owned()).body("application/octet-stream", body)
 }
 
+#[doc(hidden)]
 impl Client {
     /// Refreshes and returns the cluster topology, querying the masters first.
     ///

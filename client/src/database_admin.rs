@@ -25,6 +25,7 @@ enum TokenReply {
     Pending(Box<DatabaseProgress>),
 }
 
+#[doc(hidden)]
 impl Client {
     /// Returns the databases that are in use and that the token may read completely, sorted by number.
     ///

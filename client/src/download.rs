@@ -25,6 +25,7 @@ const MAX_INTERRUPTIONS: u64 = 5;
 
 /// The metadata of a value, available before its contents are read.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ValueMetadata {
     /// The version, which changes with every write to the key.
     pub version: u64,

@@ -43,6 +43,7 @@ pub struct PutOptions<'a> {
 
 /// The result of a successful put.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PutResponse {
     /// The version assigned to the value.
     pub version: u64,
@@ -52,6 +53,7 @@ pub struct PutResponse {
 
 /// A value and its metadata, as returned by [`Client::get`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Value {
     /// The contents of the value.
     pub bytes: Vec<u8>,

@@ -22,7 +22,6 @@
 //! |---|---|
 //! | Authenticate, enable TLS or set a timeout | [`builder`](Client::builder) |
 //! | Use a Redis database other than 0 | [`database`](Client::database) |
-//! | Give an application a database and a token | [`create_database`](Client::create_database) |
 //! | Set a TTL, a content type or a precondition | [`put_with`](Client::put_with) |
 //! | Update a value without losing concurrent writes | [`compare_and_swap`](Client::compare_and_swap) |
 //! | Write several keys atomically | [`batch`](Client::batch) |
@@ -31,6 +30,9 @@
 //! | Follow changes to keys | [`watch`](Client::watch) |
 //! | Upload a large value | [`put_file`](Client::put_file) |
 //! | Stream a large value, or read from a follower | [`download`](Client::download) |
+//!
+//! To administer a cluster, use the `catstore` command or the HTTP API. What this crate has for that is hidden from the
+//! documentation, and may change in any release.
 //!
 //! # Handling errors
 //!
@@ -106,7 +108,9 @@ mod watch;
 mod tests;
 
 pub use crate::api::{ChangedKey, CollectionPage, Condition, Item, KeyType, WatchReset};
-pub use address::{DEFAULT_PORT, hide_credentials, parse_address};
+#[doc(hidden)]
+pub use address::hide_credentials;
+pub use address::{DEFAULT_PORT, parse_address};
 pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{PutOptions, PutResponse, Scan, Value};
 pub use stat::KeyStat;

@@ -301,12 +301,14 @@ impl Client {
     }
 
     /// Returns the cached cluster topology without contacting a node. [`Client::cluster`] refreshes it first.
+    #[doc(hidden)]
     pub fn cached_view(&self) -> Arc<ClusterView> {
         self.routes().view.clone()
     }
 
     /// Returns the address of the node that supplied the cached topology. Right after connecting, that is the first of the
     /// given addresses that has responded.
+    #[doc(hidden)]
     pub fn contact_address(&self) -> String {
         self.routes().contact.clone()
     }

@@ -32,6 +32,7 @@ pub struct WatchOptions {
 
 /// An item of a [`Watch`].
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct WatchEvent {
     /// What happened.
     pub kind: WatchEventKind,
