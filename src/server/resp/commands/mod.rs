@@ -381,7 +381,8 @@ mod tests {
     use super::*;
     use crate::kv::types::table::{NOSCRIPT_COMMANDS, OTHER_SERVER_COMMANDS};
 
-    const TABLE_START: &str = "<!-- Generated: UPDATE_DOCS=1 cargo test --lib documented_command_table -->\n";
+    const TABLE_START: &str =
+        "<!-- Generated: UPDATE_GOLDEN=1 cargo test --lib documented_command_table -->\n";
     const TABLE_END: &str = "<!-- End of the generated table -->\n";
 
     /// Returns the name of a command, followed by the subcommands that its help text lists.
@@ -430,10 +431,13 @@ mod tests {
         let document = std::fs::read_to_string(path).unwrap();
         let (before, rest) = document.split_once(TABLE_START).unwrap();
         let (documented, after) = rest.split_once(TABLE_END).unwrap();
-        if std::env::var_os("UPDATE_DOCS").is_some() {
+        if std::env::var_os("UPDATE_GOLDEN").is_some() {
             std::fs::write(path, [before, TABLE_START, &table, TABLE_END, after].concat()).unwrap();
         } else {
-            assert!(documented == table, "docs/redis.md is out of date; rerun this test with UPDATE_DOCS=1");
+            assert!(
+                documented == table,
+                "docs/redis.md is out of date; rerun this test with UPDATE_GOLDEN=1"
+            );
         }
     }
 }
