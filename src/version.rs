@@ -13,6 +13,6 @@
 //! "Changing a format" in CONTRIBUTING.md says how to add one. Lower numbers were never released.
 
 /// The oldest version that this build supports. A new data directory has it.
-pub const OLDEST_VERSION: u32 = 20;
+pub const OLDEST_VERSION: u32 = 21;
 /// The newest version that this build supports.
-pub const NEWEST_VERSION: u32 = 20;
+pub const NEWEST_VERSION: u32 = 21;

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
-const FORMAT: u8 = 7;
+const FORMAT: u8 = 8;
 
 /// A group's cluster version, its migrations, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

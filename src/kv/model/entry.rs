@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::num::NonZeroU64;
 
 /// The first byte of the payload.
-pub const FORMAT: u8 = 7;
+pub const FORMAT: u8 = 8;
 /// The transactions of a batch never exceed this many bytes, unless it holds a long transaction. With the derived rows,
 /// its entry stays below 16 MiB.
 pub const MAX_BYTES: usize = 15 << 20;

@@ -24,7 +24,7 @@ fn identity() -> Identity {
 }
 
 const GOLDEN: &str = r#"{
-  "format": 20,
+  "format": 21,
   "role": "worker",
   "uuid": "00112233445566778899aabbccddeeff",
   "log_secret": 9,
@@ -40,7 +40,7 @@ const GOLDEN: &str = r#"{
   "boot_id": "b1",
   "boot_time_ms": 5
 }
-crc32 dbbc4198
+crc32 1968992b
 "#;
 
 #[test]
