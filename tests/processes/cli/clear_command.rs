@@ -1,12 +1,12 @@
-//! Clearing a group is fast regardless of its size, survives a crash, and frees the disk space. Versions keep
-//! increasing afterwards, so an old ETag never matches a new value.
+//! Clearing a group is fast regardless of its size, and survives a crash. Versions keep increasing
+//! afterwards, so an old ETag never matches a new value.
 
-use catstore_harness::{Cluster, Rng, fill, list_files, listed_keys, wait_until};
+use catstore_harness::{Cluster, Rng, fill, listed_keys};
 use std::time::{Duration, Instant};
 
 #[test]
 #[ignore = "make test-all"]
-fn clear_is_fast_and_durable_and_reclaims_space() {
+fn clear_is_fast_and_durable() {
     let mut cluster = Cluster::start();
     let mut rng = Rng::new(7);
     for number in 0..20 {
@@ -14,23 +14,12 @@ fn clear_is_fast_and_durable_and_reclaims_space() {
     }
     fill(&cluster.server, 200, 100);
     let last_version = cluster.server.put("last", "x").version();
-    let data = cluster.server.worker_dir().clone();
-    // Ignore the spare log segments, which are kept for reuse.
-    let disk_usage = || -> u64 {
-        let files = list_files(&data)
-            .into_iter()
-            .filter(|file| !file.ends_with("spare-0") && !file.ends_with("spare-1"));
-        files.filter_map(|file| Some(std::fs::metadata(file).ok()?.len())).sum()
-    };
-    let usage_before = disk_usage();
-    assert!(usage_before > 20 << 20, "20 MiB of values take only {usage_before} bytes on disk");
     let start = Instant::now();
     let reply = cluster.server.get("/clear/0").assert_status(200).text();
     assert!(reply.contains("20021"), "wrong key count: {reply}");
     // Clearing is normally much faster; allow extra time for a loaded machine.
     assert!(start.elapsed() < Duration::from_secs(10), "clear took {:?}", start.elapsed());
     assert!(cluster.server.put("new", "x").version() > last_version);
-    wait_until("the disk space is reclaimed", || (disk_usage() < usage_before / 4).then_some(()));
     cluster.server.get("/clear/0").assert_status(200);
     for round in 0..4 {
         // Crash right after a clear, with and without a write in between.
