@@ -5,10 +5,11 @@
 //! previous release if there is one. Without them, this tests a rolling restart.
 
 use catstore_client::Client;
+use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{
-    Fleet, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, wait_until,
+    Fleet, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, run_command, wait_until,
 };
 use rustix::process::Signal;
 
@@ -19,6 +20,26 @@ fn programs() -> [String; 2] {
 
 fn cluster_version(node: &Node) -> u64 {
     node.get("/cluster").json()["cluster_version"].as_u64().expect("the cluster has a version")
+}
+
+/// Asks for the setting that `tests/next-version.patch` adds. Returns the HTTP status.
+fn set_new_setting(node: &Node) -> u16 {
+    let headers = [("Content-Type", "application/json")];
+    node.request("PATCH", "/databases/5", &headers, Some(br#"{"max_keys": 1}"#)).status
+}
+
+/// Lets `program` start a continuous backup in `repository`, and ends it.
+fn archive(env: &TestEnv, program: &str, node: &Node, repository: &str) {
+    let mut follow = env.command(program);
+    follow.args(["backup", "--follow", repository, "--master", &node.address()]);
+    let mut archiver = Background::start(follow);
+    archiver.wait_for(&["a chain starts"]);
+    wait_until("the backup is restorable", || {
+        env.run_at(node, &["status"]).text().contains("restorable up to").then_some(())
+    });
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0);
+    env.run_at(node, &["backup", "end"]).assert_exit(0);
 }
 
 /// Adds element number `count` to a key of each type through `node`, and checks that all earlier elements are still
@@ -148,6 +169,10 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     servers.iter_mut().for_each(Node::wait_ready);
     let mut group = Fleet::of(servers, env);
     let version = cluster_version(&group.members[0]);
+    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
+    let repository = group.env.path("repository").to_str().unwrap().to_owned();
+    group.members[0].put("archived", "by the old build");
+    archive(&group.env, &old, &group.members[0], &repository);
     // These clients never retry.
     let workload =
         Workload::start(&ports, WorkloadConfig { request_id_percent: 0, ..WorkloadConfig::default() });
@@ -174,8 +199,11 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
             }
         });
         group.members.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
+        // The third server is the last to be upgraded.
+        if is_newer && index != 2 {
+            assert!(group.members.iter().all(|server| set_new_setting(server) >= 400));
+        }
     }
-    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
     wait_until("the cluster version has risen", || {
         (!is_newer || group.members.iter().all(|server| cluster_version(server) > version)).then_some(())
     });
@@ -199,5 +227,24 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     }
     server.restart();
     server.assert_value("count", increments.to_string());
+    if is_newer {
+        assert_eq!(set_new_setting(server), 200);
+        let mut numbers = 0..;
+        wait_until("the new setting is enforced", || {
+            let reply = server.request("PUT", &format!("/kv/{}?db=5", numbers.next()?), &[], Some(b"x"));
+            (reply.status == 507).then_some(())
+        });
+    }
     group.run(&["verify"]).assert_exit(0);
+
+    // The new build restores what the old one has archived.
+    let spec = group.env.node_spec("server", free_port(), &["--await-restore"]);
+    let mut restored = NodeSpec { program: new.clone(), ..spec }.launch();
+    wait_until("the server awaits a restore", || {
+        let mut restore = group.env.command(&new);
+        restore.args(["restore", &repository, "--yes", "--master", &restored.address()]);
+        (run_command(restore, b"").code == 0).then_some(())
+    });
+    restored.wait_ready();
+    restored.assert_value("archived", "by the old build");
 }
