@@ -17,14 +17,17 @@ use super::lock::persist;
 use crate::api::SlotSet;
 use crate::client::Client;
 use crate::encoding::codec;
+use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::migration::SKIPPED_VERSIONS;
 use crate::kv::types::restore::{GroupSummary, MAX_RAISED_VERSION, RestoreCommand, check_fence};
 use crate::system::random_u64;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A sweep takes several steps a second, and an election holds it up for a few seconds.
+const MAX_SWEEP_STALL: Duration = Duration::from_secs(5 * 60);
 
 /// Describes the groups that own `slots`, and fails if one is unavailable.
 pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
@@ -90,18 +93,37 @@ impl Attempt {
         Ok(Attempt { fence: version + SKIPPED_VERSIONS })
     }
 
-    /// Deletes all keys, and waits until their rows are gone, so that the disks need no room for two copies. This also
-    /// waits for a migration that is under way.
+    /// Deletes all keys, and waits until their rows are gone, so that their space can be reclaimed while the next ones are
+    /// loaded. This also waits for a migration that is under way.
     pub fn clear(self, client: &Client) -> Result<()> {
         let command = |slot| RestoreCommand::Clear { slot, fence: self.fence };
         persist(|| settle(client, &SlotSet::all(), |group| group.keys == 0, command))?;
+        self.wait_for_sweep(client)
+    }
+
+    /// Waits until cleanup has removed all deleted values, for as long as it makes progress.
+    fn wait_for_sweep(self, client: &Client) -> Result<()> {
+        let mut lowest_bytes = u64::MAX;
+        let mut progressed_at = Instant::now();
         loop {
-            let groups = persist(|| describe(client, &SlotSet::all()))?;
-            for group in &groups {
+            let mut remaining_bytes = 0;
+            for group in persist(|| describe(client, &SlotSet::all()))? {
                 check_fence(group.version, self.fence)?;
+                remaining_bytes += group.garbage_bytes;
             }
-            if groups.iter().all(|group| group.garbage_bytes == 0) {
+            if remaining_bytes == 0 {
                 return Ok(());
+            }
+            if remaining_bytes < lowest_bytes {
+                lowest_bytes = remaining_bytes;
+                progressed_at = Instant::now();
+            } else if progressed_at.elapsed() > MAX_SWEEP_STALL {
+                let size = format_bytes(remaining_bytes);
+                let detail =
+                    format!("the cluster has stopped deleting the last {size} of an earlier restore");
+                return Err(Error::new(ErrorCode::DeadlineExceeded, detail).hint(
+                    "`catstore status` shows whether a disk is full; correct that, and restore again",
+                ));
             }
             std::thread::sleep(SWEEP_POLL_INTERVAL);
         }
