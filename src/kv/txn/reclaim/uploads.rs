@@ -8,7 +8,7 @@
 //! | A request that streams its body ends | Its own; the node that received the request aborts it |
 //! | A write does not fit the limit | Those that have been idle for [`IDLE_WHEN_FULL_MS`] |
 //! | Time passes | Those that have been idle for [`RESUMABLE_TTL_MS`], or for [`STREAMED_TTL_MS`] |
-//! | The database is flushed or dropped | All |
+//! | The database is flushed or dropped | All, unless one flush of many databases runs out of budget |
 //! | `catstore uploads --abort` | The one that is named, or all |
 
 use super::cleanup::next_rows;
