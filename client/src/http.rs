@@ -22,6 +22,8 @@ const CLUSTER_HEADER: &str = "Catstore-Cluster";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for each socket read or write, which detects stalled transfers.
 const IO_TIMEOUT: Duration = Duration::from_secs(12);
+// Otherwise the wait for a slow response would be taken for a stalled transfer.
+const _: () = assert!(IO_TIMEOUT.as_millis() > crate::api::MAX_RESPONSE_MS);
 const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 512;
 
 /// A request that can be sent to any node, any number of times.

@@ -135,7 +135,8 @@ pub const MAX_KEY_LEN: usize = 16 << 10;
 pub const MAX_BUFFERED_BYTES: u64 = 64 << 20;
 /// Upper bound on the request timeout. Retries must end well before the request ID expires on the server, which
 /// happens after ten minutes.
-const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+#[doc(hidden)]
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// See [`ClientBuilder::cross_check`].
 const DEFAULT_CROSS_CHECK: Duration = Duration::from_millis(100);

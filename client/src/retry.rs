@@ -30,6 +30,8 @@ const INITIAL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Upper bound on the timeout of one attempt. A node responds within 10 seconds of receiving the request body,
 /// and the remaining time allows for network delay.
 pub(crate) const MAX_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
+// Otherwise an attempt would be abandoned while the node is still working on it.
+const _: () = assert!(MAX_ATTEMPT_TIMEOUT.as_millis() > crate::api::MAX_RESPONSE_MS);
 /// How long a request waits for an empty cluster to get its first worker.
 const NO_WORKERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Retries are reported to the callback only after a request has taken this long.

@@ -40,6 +40,9 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The part of [`SHUTDOWN_TIMEOUT`] that is reserved for closing the store.
 const CLOSE_RESERVE: Duration = Duration::from_millis(1200);
+// Otherwise a slow leadership transfer would leave accepted requests no time to finish.
+const _: () =
+    assert!(SHUTDOWN_TIMEOUT.as_millis() > TRANSFER_TIMEOUT.as_millis() + CLOSE_RESERVE.as_millis());
 /// Draining ends after this many consecutive polls without an open connection. A connection that was just
 /// accepted may not be counted yet.
 const IDLE_POLLS: u32 = 16;

@@ -4,12 +4,13 @@
 //! the server sets the directory aside and joins with a new one, while its worker keeps serving.
 
 use super::Node;
-use super::master::Master;
 use super::master::recovery::rebuild_topology;
 use super::master::start::{begin_anew, initialize_recovered, join_patiently, serve};
+use super::master::{HEARTBEAT_TIMEOUT, Master};
 use super::shared::Shared;
 use super::shared::registration::{is_rejection, union};
 use super::storage::{CloseReason, Lifecycle as _};
+use super::worker::heartbeat;
 use crate::api::{NodeKind, Quarantine};
 use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, Result};
@@ -22,6 +23,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Covers a round of heartbeats that waits for a silent master, and the next one.
 const RECOVERY_LISTENING_TIME: Duration = Duration::from_secs(3);
+/// A round of heartbeats that waits for a silent master, and the wait for the next one, in milliseconds.
+const SLOW_ROUND_MS: u128 = heartbeat::TIMEOUT.as_millis() + heartbeat::INTERVAL.as_millis();
+// Otherwise a recovery could begin before every live server has been in contact.
+const _: () = assert!(RECOVERY_LISTENING_TIME.as_millis() > SLOW_ROUND_MS);
+// Otherwise one silent master would make live workers look down to the other masters.
+const _: () = assert!(HEARTBEAT_TIMEOUT.as_millis() > SLOW_ROUND_MS);
 
 /// Rebuilds the topology from the workers, and returns the findings. Unless this is a dry run, the master of the server
 /// `node` then starts anew with that topology, as the only one. Blocks.

@@ -38,6 +38,7 @@ use crate::clock::{self, Instant};
 use crate::error::Result;
 use crate::kv::changes::{Event, EventKind};
 use crate::kv::{Message, Notification, NotifyFlags};
+use crate::replica::MAX_ELECTION_MS;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -53,6 +54,8 @@ const CUT_TIMEOUT: Duration = Duration::from_millis(1500);
 const CLIENT_TIMEOUT: Duration = CUT_TIMEOUT.saturating_add(Duration::from_millis(200));
 /// Caches are flushed once a group has been silent for this long, which is more than an election takes.
 const MAX_SILENCE: Duration = Duration::from_secs(4);
+// Otherwise an election would flush the clients' caches.
+const _: () = assert!(MAX_SILENCE.as_millis() > MAX_ELECTION_MS as u128);
 /// The watch starts over if it has not caught up within this time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often caches are flushed while changes may be missed.

@@ -79,6 +79,7 @@ pub use machine::{
 };
 pub use raft::accounts::TimeShare;
 pub use raft::clock::GroupTime;
+pub use raft::core::MAX_ELECTION_MS;
 pub use raft::history::HistoryLimits;
 pub use raft::member::BUSY_GRACE_MS;
 pub use raft::outputs::Probation;

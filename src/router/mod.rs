@@ -59,7 +59,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::changes::CursorKey;
 use crate::kv::{Departure, Keyspace, RequestLimits, Response, ScanCursors, TransactionLimits};
 use crate::limits::pools;
-use crate::replica::{BUSY_GRACE_MS, Leader, Replica};
+use crate::replica::{BUSY_GRACE_MS, Leader, MAX_ELECTION_MS, Replica};
 use crate::rpc;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -71,6 +71,11 @@ use std::time::Duration;
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(9);
+// Otherwise requests would time out during an ordinary failover.
+const _: () = assert!(DEFAULT_TIMEOUT.as_millis() > MAX_ELECTION_MS as u128);
+// Otherwise clients would give up on an attempt before its reply arrives.
+const _: () =
+    assert!(crate::api::MAX_RESPONSE_MS > DEFAULT_TIMEOUT.as_millis() + dispatcher::REPLY_MARGIN.as_millis());
 
 /// The node that a [`Router`] runs in.
 pub trait Host: Send + Sync + 'static {

@@ -29,6 +29,8 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long requests wait for a handshake. The handshake itself goes on: starting over would give a busy node more to
 /// sign, and it might never catch up.
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(2);
+// Otherwise a slow handshake would time out before its delay is reported.
+const _: () = assert!(HANDSHAKE_TIMEOUT.as_millis() > HANDSHAKE_PATIENCE.as_millis());
 /// The start of the reply that a node sends to a plaintext connection if it requires TLS.
 const TLS_REQUIRED: &[u8] = b"-ERR this node r";
 /// The start of the reply that a stopping node sends to reject a connection before detecting its protocol.

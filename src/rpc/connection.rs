@@ -32,12 +32,12 @@ const MAX_BACKLOG_BYTES: usize = 128 << 10;
 /// Transferring a frame of this size does not count toward the deadlines of calls.
 const LARGE_FRAME_BYTES: usize = 4 << 20;
 
-const TICK: Duration = Duration::from_millis(100);
+pub(super) const TICK: Duration = Duration::from_millis(100);
 /// A connection is retired after this many ticks without input while a response is expected. Ticks are counted
 /// instead of time, so that a pause of this process is not mistaken for a peer failure.
-const SILENCE_TICKS: u32 = 10;
+pub(super) const SILENCE_TICKS: u32 = 10;
 /// An unused connection is closed after this many ticks.
-const IDLE_TICKS: u32 = 200;
+pub(super) const IDLE_TICKS: u32 = 200;
 /// Before writing to a connection that has been quiet for this long, check that the socket is still open.
 const PROBE_AFTER: Duration = Duration::from_millis(2);
 

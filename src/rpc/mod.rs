@@ -44,5 +44,14 @@ pub use endpoint::{CallError, Channel, Endpoint, Json, Method};
 pub use handshake::{ALPN_PROTOCOL, PROTOCOL_VERSION, TokenKey, is_rpc};
 pub use serve::{Accepted, Peer, RpcReply, RpcRequest, Service, accept};
 
+// Otherwise a client would retire a healthy connection between two keepalives.
+const _: () =
+    assert!(connection::SILENCE_TICKS as u128 * connection::TICK.as_millis() > serve::TICK.as_millis());
+// Otherwise a server would close an idle connection that its client may be about to use.
+const _: () = assert!(
+    serve::IDLE_TICKS as u128 * serve::TICK.as_millis()
+        > connection::IDLE_TICKS as u128 * connection::TICK.as_millis()
+);
+
 #[cfg(test)]
 mod tests;

@@ -30,11 +30,11 @@ const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 const NOTIFICATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval between keepalives.
-const TICK: Duration = Duration::from_millis(200);
+pub(super) const TICK: Duration = Duration::from_millis(200);
 /// The token, the recipient and the cluster ID are checked again after this many ticks.
 const RECHECK_TICKS: u64 = 5;
 /// A connection without requests is closed after this many ticks. A live client closes it much earlier.
-const IDLE_TICKS: u64 = 300;
+pub(super) const IDLE_TICKS: u64 = 300;
 /// A connection whose client reads nothing for this many ticks is dropped.
 const STALLED_TICKS: u64 = 150;
 

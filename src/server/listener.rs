@@ -71,6 +71,8 @@ const USER_TIMEOUT_MS: u32 = 30_000;
 /// it has been silent for [`USER_TIMEOUT_MS`], which overrides the probe count (see tcp(7)).
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+// Otherwise one lost keepalive probe would drop an idle connection.
+const _: () = assert!(USER_TIMEOUT_MS as u128 > KEEPALIVE_IDLE.as_millis() + KEEPALIVE_INTERVAL.as_millis());
 /// The first byte that a TLS client sends (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 

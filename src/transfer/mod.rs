@@ -29,3 +29,6 @@ pub mod repository;
 pub mod restore;
 pub mod undo;
 mod volume;
+
+// Otherwise a client's retry could outlive its request ID and be applied twice.
+const _: () = assert!(crate::kv::sessions::RETENTION_MS as u128 > crate::client::MAX_TIMEOUT.as_millis());

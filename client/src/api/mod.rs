@@ -84,3 +84,7 @@ pub use view::{ClusterView, GroupView, MemberView};
 /// database is number 0.
 #[doc(hidden)]
 pub const NUMBERS_HEADER: &str = "Catstore-Numbers";
+
+/// A node responds within this many milliseconds of receiving the request body.
+#[doc(hidden)]
+pub const MAX_RESPONSE_MS: u128 = 10_000;

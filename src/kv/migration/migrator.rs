@@ -28,6 +28,8 @@ pub(super) const FREEZE_TIMEOUT_MS: u64 = 5000;
 const BASE_BACKOFF_MS: u64 = 20;
 const MAX_BACKOFF_MS: u64 = 2000;
 const MAX_FROZEN_BACKOFF_MS: u64 = 200;
+// Otherwise one failure during a freeze would abort the migration without a retry.
+const _: () = assert!(FREEZE_TIMEOUT_MS > MAX_FROZEN_BACKOFF_MS);
 /// Poll interval when there is nothing to do.
 const IDLE_MS: u64 = 500;
 /// Maximum pause to enforce the bandwidth limit.

@@ -13,6 +13,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// A server is asked before its last heartbeat expires, so that it is not shown as down in between.
 const SILENCE: Duration = Duration::from_secs(2);
+// Otherwise a server would be shown as down before it is asked.
+const _: () = assert!(super::HEARTBEAT_TIMEOUT.as_millis() > SILENCE.as_millis() + INTERVAL.as_millis());
 /// Each question takes a thread.
 const MAX_ASKED: usize = 16;
 

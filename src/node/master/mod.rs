@@ -43,9 +43,13 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// A worker counts as alive for this long after its last heartbeat.
-const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
+// Otherwise a worker could be declared dead while it still counts as alive.
+const _: () = assert!(crate::cluster::topology::MIN_DEAD_AFTER_MS as u128 > HEARTBEAT_TIMEOUT.as_millis());
 /// After collecting heartbeats for this long, a master has received one from every live worker.
 const WARM_UP: Duration = Duration::from_secs(5);
+// Otherwise a new master would judge workers whose heartbeats are not yet overdue.
+const _: () = assert!(WARM_UP.as_millis() > HEARTBEAT_TIMEOUT.as_millis());
 /// Computing the [`Liveness`] takes time proportional to the number of workers, so a master with more workers than
 /// this caches the result instead of recomputing it for every heartbeat.
 const MAX_WORKERS_WITHOUT_REUSE: usize = 32;

@@ -16,6 +16,7 @@ use crate::node::shared::registration::{Waiter, is_rejection, register, register
 use crate::node::shared::spawn_thread;
 use crate::node::storage::bootstrap::{bootstrap_master, join_master, recover_master};
 use crate::node::storage::{Lifecycle as _, has_current_state};
+use crate::replica::MAX_ELECTION_MS;
 use crate::store::data_dir::{DataDir, set_aside};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -27,6 +28,8 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// For this long, masters without a leader may just be starting or holding an election.
 const ELECTION_GRACE: Duration = Duration::from_secs(10);
+// Otherwise an ordinary election would prompt the advice to accept data loss.
+const _: () = assert!(ELECTION_GRACE.as_millis() > MAX_ELECTION_MS as u128);
 const POLL_INTERVAL: Duration = Duration::from_millis(40);
 
 /// Counts the start of `master` in `dir`. Every other function of this module needs that.

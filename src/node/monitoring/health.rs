@@ -25,7 +25,7 @@ use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::worker::awaits_slots;
 use crate::node::{Node, spawn_thread};
-use crate::replica::{Leader, ReplicaStats};
+use crate::replica::{Leader, MAX_ELECTION_MS, ReplicaStats};
 use crate::router::{Host as _, NO_QUORUM_HINT};
 use crate::telemetry::audit;
 use std::sync::Arc;
@@ -40,8 +40,16 @@ const UPSTREAM_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const UPSTREAM_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node is unhealthy after this long without a successful probe. This is longer than an election takes.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(3);
+// Otherwise an election upstream would make this node unhealthy.
+const _: () = assert!(UPSTREAM_TIMEOUT.as_millis() > MAX_ELECTION_MS as u128);
+// Otherwise a node would be unhealthy between two successful probes.
+const _: () = assert!(
+    UPSTREAM_TIMEOUT.as_millis() > UPSTREAM_PROBE_INTERVAL.as_millis() + UPSTREAM_PROBE_TIMEOUT.as_millis()
+);
 /// A node that has been unable to serve for this long is cut off. This is longer than two rounds of an election.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+// Otherwise a split vote would make a node count as cut off.
+const _: () = assert!(CUT_OFF_AFTER.as_millis() > 2 * MAX_ELECTION_MS as u128);
 
 /// Checks that this node works, and that a request to it can succeed now.
 pub fn check(node: &Node) -> Result<()> {

@@ -21,6 +21,8 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(10);
 /// have to step over any number of deleted rows first.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+// Otherwise a source that is slow but alive would be given up as soon as a silent one.
+const _: () = assert!(CHUNK_TIMEOUT.as_millis() > MAX_SILENCE.as_millis());
 
 /// Receives the Raft ID of a member to which messages may have been lost.
 type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;

@@ -17,6 +17,8 @@ use std::time::Duration;
 /// How long a new node waits for a master.
 const FIRST_REGISTRATION_TIMEOUT: Duration = Duration::from_secs(30);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+// Otherwise a new node would give up after one attempt at a silent master.
+const _: () = assert!(FIRST_REGISTRATION_TIMEOUT.as_millis() > ATTEMPT_TIMEOUT.as_millis());
 /// The delay between attempts, during the first seconds of a wait and afterwards.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(40), Duration::from_millis(200)];
 /// A wait is first logged after this long, and then whenever the reason changes, but no more often than this.

@@ -27,15 +27,19 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 /// The heartbeat interval. There is no backoff, so a restarted master hears from every worker within seconds.
-const INTERVAL: Duration = Duration::from_secs(1);
+pub(in crate::node) const INTERVAL: Duration = Duration::from_secs(1);
+// Otherwise clients would be sent to a primary that has not yet heard of its slots.
+const _: () = assert!(SETTLE_TIME.as_millis() > INTERVAL.as_millis());
 /// The minimum time between heartbeats, which limits their rate when they are triggered early.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-const TIMEOUT: Duration = Duration::from_millis(1500);
+pub(in crate::node) const TIMEOUT: Duration = Duration::from_millis(1500);
 /// How long another worker may delay the next heartbeat.
 const PEER_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a master's report on the other workers counts as current. It covers two rounds that each wait for an
 /// unresponsive master.
 const LIVENESS_LIFETIME: Duration = Duration::from_secs(4);
+// Otherwise one unresponsive master would make the reports of the others expire.
+const _: () = assert!(LIVENESS_LIFETIME.as_millis() > 2 * TIMEOUT.as_millis());
 /// See [`Heartbeat::must_linger`].
 const LINGER_TIME: Duration = SETTLE_TIME.saturating_mul(2);
 

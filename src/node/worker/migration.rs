@@ -29,6 +29,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A silent member of the target is given up sooner. Its group has replaced it by then, and requests may be waiting for
 /// frozen slots.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
+// Otherwise a silent member of the target would use up the whole step.
+const _: () = assert!(STEP_TIMEOUT.as_millis() > MAX_SILENCE.as_millis());
 /// How long a member of the target group is deprioritized after it was found to be unreachable.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
 /// How long a quorum may take to confirm this worker's leadership.

@@ -4,7 +4,7 @@
 //! slot [`migration`]s. Neither ever blocks a request.
 
 pub mod check_values;
-mod heartbeat;
+pub(super) mod heartbeat;
 pub mod migration;
 pub mod start;
 pub mod verify;
@@ -22,7 +22,7 @@ use crate::cluster::leaders::better_leaders;
 use crate::cluster::membership::{desired_membership, raft_id};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{self, Keyspace};
-use crate::replica::{HistoryLimits, Leader, Replica, ReplicaOptions, ReplicaStats};
+use crate::replica::{HistoryLimits, Leader, MAX_ELECTION_MS, Replica, ReplicaOptions, ReplicaStats};
 use crate::router::Router;
 use crate::store::data_dir::{DataDir, aside_path};
 use crate::store::volume_size;
@@ -39,6 +39,8 @@ use verify::VerificationRun;
 /// A worker without a replica stops forwarding this long after its last news from the masters, because its heartbeats may
 /// hang on the same disk. This covers an election among the masters.
 const MAX_TOPOLOGY_AGE: Duration = Duration::from_secs(10);
+// Otherwise an election among the masters would stop workers from forwarding.
+const _: () = assert!(MAX_TOPOLOGY_AGE.as_millis() > MAX_ELECTION_MS as u128);
 const SET_ASIDE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The permanent identity that the masters assigned to this worker.

@@ -16,9 +16,11 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// How long a leader waits for a new log entry before it replies with an empty batch.
-const POLL_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a member may take to reply, including [`POLL_TIMEOUT`].
 pub(super) const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
+// Otherwise every poll of an idle group would time out.
+const _: () = assert!(MEMBER_TIMEOUT.as_millis() > POLL_TIMEOUT.as_millis());
 /// The approximate size of the entries that one request reads.
 const READ_BYTES: u64 = 1 << 20;
 /// The same for a bulk request, on a node with plenty of memory. It exceeds the size of the largest entry.

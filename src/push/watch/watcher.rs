@@ -2,7 +2,7 @@
 
 use super::catch_up::{CatchUp, CatchUpRequest, CatchUpResult};
 use super::feed::Subscription;
-use super::fetch::{ChangesRequest, Fetched};
+use super::fetch::{ChangesRequest, Fetched, POLL_TIMEOUT};
 use super::ring::Read;
 use crate::access::Caller;
 use crate::clock::{self, Instant};
@@ -14,6 +14,7 @@ use crate::kv::changes::{
 use crate::kv::{ListEntry, Page};
 use crate::limits::{Reservation, pools};
 use crate::push::Push;
+use crate::replica::MAX_ELECTION_MS;
 use crate::router::{DEFAULT_TIMEOUT, Options, Scope};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,10 +24,14 @@ use tokio::sync::Notify;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// An idle watch reports progress only if this node has heard from every group within this time.
 const CONTACT_LIFETIME: Duration = Duration::from_secs(3);
+// Otherwise an idle group would seem out of contact between two polls.
+const _: () = assert!(CONTACT_LIFETIME.as_millis() > POLL_TIMEOUT.as_millis());
 /// A watch ends after this long without contact with one of its groups, so that the client tries another node. This
 /// is much longer than an election takes. If the group is down, the next node still delivers the changes of the other
 /// groups for as long.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
+// Otherwise an election would end the watches.
+const _: () = assert!(MAX_SILENCE.as_millis() > MAX_ELECTION_MS as u128);
 /// The backoff before a watcher retries a direct request to a group.
 const RETRY_BACKOFF: Duration = Duration::from_millis(250);
 /// Events of up to this weight are delivered even if the memory for watchers is used up.

@@ -30,17 +30,27 @@ use std::sync::Arc;
 pub const TICK_MS: u64 = 100;
 /// The minimum election timeout, in ticks. The actual timeout is random and up to twice as long.
 pub const ELECTION_TICKS: usize = 10;
+/// The longest election timeout, in milliseconds.
+pub const MAX_ELECTION_MS: u64 = 2 * ELECTION_TICKS as u64 * TICK_MS;
 /// The range of a follower's random election timeout, in ticks. It is narrow so that a failover ends before Redis
 /// commands time out. If that election fails, the candidates retry with the full range.
 const FOLLOWER_JITTER_TICKS: usize = ELECTION_TICKS / 2;
 /// The heartbeat interval, in ticks.
 const HEARTBEAT_TICKS: usize = 2;
+// Otherwise one lost heartbeat would start an election.
+const _: () = assert!(ELECTION_TICKS > 2 * HEARTBEAT_TICKS);
 /// How long a member keeps its promise not to vote.
 pub const PROMISE_MS: u64 = (ELECTION_TICKS as u64 - 1) * TICK_MS;
 /// The lease duration: the promise minus a margin for clock drift of up to 5%.
 pub const LEASE_MS: u64 = PROMISE_MS - 100;
+// Otherwise the lease would lapse between the heartbeats that renew it.
+const _: () = assert!(LEASE_MS > HEARTBEAT_TICKS as u64 * TICK_MS);
+// Otherwise a leader with a slow clock could serve reads after another has been elected.
+const _: () = assert!(PROMISE_MS * 100 > LEASE_MS * 105);
 /// A peer is considered active for this long after its last message.
 pub const ACTIVE_MS: u64 = 1500;
+// Otherwise a healthy peer would count as inactive between two heartbeats.
+const _: () = assert!(ACTIVE_MS > HEARTBEAT_TICKS as u64 * TICK_MS);
 /// A peer is considered caught up if it lags by at most this many entries.
 const MAX_CAUGHT_UP_LAG: u64 = 256;
 /// The target size of the entries in one message. A single entry may be larger.

@@ -15,6 +15,8 @@ use std::thread::Builder;
 use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+// Otherwise the source would release the snapshot between two attempts.
+const _: () = assert!(CHUNK_RETRY_MS as u128 > RETRY_INTERVAL.as_millis());
 const READ_AHEAD_CHUNKS: usize = 2;
 
 /// Fetches a snapshot and returns the finished generation.

@@ -4,6 +4,7 @@
 //! without writes never touches its disk, so a separate probe covers that case.
 
 use crate::clock::Instant;
+use crate::replica::raft::core::MAX_ELECTION_MS;
 use rustix::fs::{Mode, OFlags, Timespec, Timestamps, UTIME_NOW, fsync, futimens, open};
 use rustix::io::Errno;
 use std::path::Path;
@@ -13,6 +14,8 @@ use std::sync::atomic::Ordering::Relaxed;
 /// How long the replica thread may go without completing a step, which it normally does every tick. This exceeds
 /// the longest election timeout, so by then the other members have stopped waiting for this one.
 const THREAD_TIMEOUT_MS: u64 = 3000;
+// Otherwise a thread would count as stuck while the other members still wait for it.
+const _: () = assert!(THREAD_TIMEOUT_MS > MAX_ELECTION_MS);
 /// How long the disk may take to complete a probe.
 const DISK_TIMEOUT_MS: u64 = 5000;
 /// The value of `probing_since` when no probe is outstanding.

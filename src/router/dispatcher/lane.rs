@@ -15,6 +15,8 @@ const BACKOFF_STEP: Duration = Duration::from_millis(5);
 const MAX_BACKOFF: Duration = Duration::from_millis(50);
 /// How long a member may show no sign of life before another one is tried.
 pub(in crate::router) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
+// Otherwise a request would time out on a silent member before another one is tried.
+const _: () = assert!(crate::router::DEFAULT_TIMEOUT.as_millis() > FAILOVER_TIMEOUT.as_millis());
 /// If no member of a group replies, the request fails after this many cycles (about a second). That leaves time
 /// to refresh the routes, in case the members have changed their addresses.
 const MAX_UNREACHABLE_CYCLES: u32 = 25;

@@ -24,6 +24,8 @@ pub(super) const SLICE_BYTES: usize = 32 << 10;
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(20);
+// Otherwise a remote read would time out while its source waits for a repair.
+const _: () = assert!(REMOTE_READ_TIMEOUT.as_millis() > REPAIR_TIMEOUT.as_millis());
 const MAX_READ_AHEAD_BYTES: u64 = 2 << 20;
 /// How long a larger piece waits for memory.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(10);

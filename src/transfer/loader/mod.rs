@@ -39,6 +39,8 @@ const FRAMING_BYTES: usize = 16;
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
+// Otherwise a staging key could expire while a write to it is being retried.
+const _: () = assert!(STAGING_TTL.as_millis() > crate::client::MAX_TIMEOUT.as_millis());
 /// A staging key starts with this much of its key. The search for one in the same slot hashes thousands of candidates.
 const MAX_STAGING_STEM_LEN: usize = 256;
 /// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.

@@ -26,6 +26,8 @@ use std::time::Duration;
 const CPU_TIME: Duration = Duration::from_millis(500);
 /// How long a node waits for a compiler that is not getting that time.
 const TIMEOUT: Duration = Duration::from_secs(10);
+// Otherwise a compiler would be given up before it has had its CPU time.
+const _: () = assert!(TIMEOUT.as_millis() > CPU_TIME.as_millis());
 /// The compiler is recursive. This stack size is ample for its limit of 1,000 nesting levels.
 const STACK_BYTES: usize = 16 << 20;
 /// Maximum size of a script's bytecode. It bounds the time that loading takes, during which there is no checkpoint.

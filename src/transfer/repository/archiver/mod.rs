@@ -40,9 +40,13 @@ use std::time::{Duration, Instant};
 /// How often the log is read, unless there is a backlog.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+// Otherwise another archiver could take over between two renewals.
+const _: () = assert!(crate::kv::types::archive::LEASE_MS as u128 > RENEWAL_INTERVAL.as_millis());
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often an idle group writes a segment to a bucket, which makes 1,440 requests a day.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
+// Otherwise the archiver of an idle group would be taken for stopped.
+const _: () = assert!(super::retention::MAX_SILENCE_MS as u128 > IDLE_INTERVAL.as_millis());
 /// How often a problem is reported while it lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
