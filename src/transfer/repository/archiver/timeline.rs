@@ -86,7 +86,8 @@ impl Follower<'_> {
                 Cause::Promotion
             };
         }
-        // This releases the entry that has just been compared.
+        // A restart lets the group drop the last archived entry, so it must follow `has_survived`, which compares
+        // that entry with the group's log.
         if !hold.is_from_empty || cause != Cause::Start {
             hold = send(HoldAction::Restart)?;
         }
@@ -99,7 +100,8 @@ impl Follower<'_> {
             archiver.has_counted_gap.store(true, Ordering::Relaxed);
         }
 
-        // A timeline without segments has not recorded its loss.
+        // A cause reaches the repository with the first segment of its timeline. If the timeline that ends here
+        // has written none, the new one inherits its loss, or a restore would not know that writes are missing.
         let is_unrecorded =
             self.previous == 0 && self.timeline.cause.loses_writes() && self.reader.incarnation > 0;
         if cause.loses_writes() || !is_unrecorded {
