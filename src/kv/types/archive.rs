@@ -20,8 +20,8 @@ pub struct HoldCommand {
     pub action: HoldAction,
 }
 
-/// The first five create the hold if necessary, and renew the lease. That logs an entry, which tells the archiver the time
-/// even if the group is idle.
+/// The first five create the hold if necessary, and renew the lease. That logs an entry, which tells the
+/// archiver the time even if the group is idle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HoldAction {
     Renew,

@@ -14,8 +14,8 @@ use std::ops::Range;
 
 pub(crate) const SYNTAX: CommandError = CommandError::new("ERR syntax error");
 
-/// The start of 2026 in Unix milliseconds. Scripts and import have no clock, so they use this time, and accept every delay
-/// that Redis does.
+/// The start of 2026 in Unix milliseconds. Scripts and import have no clock, so they use this time, and
+/// accept every delay that Redis does.
 const EARLIEST_NOW_MS: u64 = 1_767_225_600_000;
 
 /// The arguments of a request. Index 0 is the command name.

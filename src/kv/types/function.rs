@@ -308,7 +308,8 @@ impl Update {
         Ok(reply)
     }
 
-    /// A function runs with the permissions of whoever calls it, so only a token for all of its callers' databases may change it.
+    /// A function runs with the permissions of whoever calls it, so only a token for all of its callers'
+    /// databases may change it.
     fn check_allowed(&self, catalog: &Catalog, txn: &Txn<'_>) -> Result<(), Error> {
         let caller = txn.caller();
         // Applications load their library at each start, whatever their token.

@@ -394,7 +394,8 @@ fn parse_fields(args: &Args<'_>) -> Result<Vec<Blob>, CommandError> {
     Ok(args.blobs(list.start))
 }
 
-/// Stores the option at `index` in `ttl` and returns its length, if it is a time or the `flag` that stands for `flag_ttl`.
+/// Stores the option at `index` in `ttl` and returns its length, if it is a time or the `flag` that stands
+/// for `flag_ttl`.
 fn parse_ttl_option(
     args: &Args<'_>,
     index: usize,
@@ -471,7 +472,8 @@ fn parse_get_expire(args: &Args<'_>) -> ParseResult {
     Ok(HashCommand::GetExpire { key: args.key(1)?, fields, ttl: ttl.unwrap_or(Ttl::Keep) }.into())
 }
 
-/// `HSETEX key [FNX | FXX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL] FIELDS count field value ...`
+/// `HSETEX key [FNX | FXX] [EX seconds | PX milliseconds | EXAT time | PXAT time | KEEPTTL] FIELDS count
+/// field value ...`
 fn parse_set_expire(args: &Args<'_>) -> ParseResult {
     let mut ttl = None;
     let mut condition = Condition::Any;
@@ -497,8 +499,8 @@ fn deadline(txn: &Txn<'_>, hash: &Hash<'_>, field: &[u8]) -> Result<Result<u64, 
     Ok(if hash.contains(txn, field)? { hash.deadline(txn, field)?.ok_or(NO_TTL) } else { Err(NO_FIELD) })
 }
 
-/// Calls `update` for each field, which returns its reply and whether it has changed the hash. If one has, saves the hash
-/// and reports `event`.
+/// Calls `update` for each field, which returns its reply and whether it has changed the hash. If one has,
+/// saves the hash and reports `event`.
 fn update_each<'k>(
     txn: &mut Txn<'_>,
     mut hash: Hash<'k>,

@@ -12,7 +12,8 @@ use serde::{Deserialize, Serialize};
 pub enum InternalCommand {
     /// Removes a bounded number of old sessions, and logs the clock now and then. Replies whether more remain.
     Cleanup,
-    /// Removes a bounded number of the expired, evicted and unreferenced rows of a database. Replies whether more remain.
+    /// Removes a bounded number of the expired, evicted and unreferenced rows of a database. Replies whether
+    /// more remain.
     CleanDatabase {
         database: u8,
         /// The database that pays for the step: the parent of a sub-database, or else the same.

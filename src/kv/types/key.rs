@@ -389,8 +389,8 @@ fn parse_rename(args: &Args<'_>, replace: bool) -> ParseResult {
     Ok(KeyCommand::Rename { from: args.key(1)?, to: args.key(2)?, replace }.into())
 }
 
-/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ frequency]`. The write counts as a use, so the last two
-/// have no effect.
+/// `RESTORE key ttl payload [REPLACE] [ABSTTL] [IDLETIME seconds | FREQ frequency]`. The write counts as a
+/// use, so the last two have no effect.
 fn parse_restore(args: &Args<'_>) -> ParseResult {
     let mut replace = false;
     let mut unit = TimeUnit::Milliseconds;

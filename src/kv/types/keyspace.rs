@@ -1,7 +1,7 @@
 //! Commands on all keys of one group.
 //!
-//! The router sends them to the groups that hold the database. Slots may migrate between those requests, so each reply lists the slots
-//! that it covers.
+//! The router sends them to the groups that hold the database. Slots may migrate between those requests, so
+//! each reply lists the slots that it covers.
 
 use super::archive::HoldCommand;
 use super::args::{Args, SYNTAX};
@@ -37,9 +37,11 @@ const MAX_SCANNED_BYTES: usize = 16 << 20;
 pub enum KeyspaceCommand {
     /// Replies with [`Reply::Page`].
     List(ListQuery),
-    /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See [`visible_counts`].
+    /// Replies with [`Reply::Counts`], without reading any rows, once none of these slots is frozen. See
+    /// [`visible_counts`].
     Count(SlotSet),
-    /// Removes the keys and uploads that the group has of some databases. Replies like `Count`, with the keys that there were before.
+    /// Removes the keys and uploads that the group has of some databases. Replies like `Count`, with the keys
+    /// that there were before.
     Flush(Box<FlushQuery>),
     /// A flush in `MULTI` or a script. Like `Flush`, but needs all of the databases in one group, and replies `OK`.
     FlushWhole(Databases),
@@ -47,7 +49,8 @@ pub enum KeyspaceCommand {
     Clear,
     /// Replies with [`Reply::Head`], the current position from which a watch can start.
     Head,
-    /// Replies with the time that an entry would get now, in Unix milliseconds, or with nil if the group is not archived.
+    /// Replies with the time that an entry would get now, in Unix milliseconds, or with nil if the group is
+    /// not archived.
     ArchiveTime,
     Hold(Box<HoldCommand>),
     /// Replies with [`Reply::Usage`].
@@ -63,8 +66,9 @@ pub enum KeyspaceCommand {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushQuery {
     pub databases: Databases,
-    /// The slots whose keys the same command has removed already, perhaps in another group. A database that has one of them
-    /// here is left alone, because a second flush would remove writes that have followed the first.
+    /// The slots whose keys the same command has removed already, perhaps in another group. A database that
+    /// has one of them here is left alone, because a second flush would remove writes that have followed the
+    /// first.
     pub emptied: SlotSet,
 }
 
@@ -339,7 +343,8 @@ fn flush(txn: &mut Txn<'_>, databases: Databases, cause: FlushCause) -> Result<(
         if txn.count_of(database).uploading == 0 {
             continue;
         }
-        // The quotas bound the uploads of one database. Those of many must not make the flush fail, and are left to expire.
+        // The quotas bound the uploads of one database. Those of many must not make the flush fail, and are
+        // left to expire.
         txn.require_full_budget()?;
         if !txn.is_half_spent() {
             abort_uploads(txn, database, None)?;

@@ -27,8 +27,8 @@ pub struct LockCommand {
 pub enum LockAction {
     /// Replies with the encoded [`GroupLocks`].
     Describe,
-    /// Locks databases that are empty, or takes over the lock that `replaces` claims. That lock grows to cover the other
-    /// `databases`, which must be empty.
+    /// Locks databases that are empty, or takes over the lock that `replaces` claims. That lock grows to
+    /// cover the other `databases`, which must be empty.
     Acquire { claim: LockClaim, purpose: String, replaces: Option<LockClaim> },
     /// Lets the rest of the transaction write under the lock, and sets its progress to `next`. A transaction that
     /// `is_divisible` gets less time.

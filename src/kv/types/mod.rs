@@ -1,7 +1,8 @@
 //! The commands, with one file per data type.
 //!
-//! A type's file has its table of Redis commands, an enum whose variants document their replies, the parsers, and the code.
-//! `spec` defines the rows of those tables, `args` is what a parser reads, and `table` finds a row by name.
+//! A type's file has its table of Redis commands, an enum whose variants document their replies, the parsers,
+//! and the code. `spec` defines the rows of those tables, `args` is what a parser reads, and `table` finds a
+//! row by name.
 
 pub mod archive;
 pub(crate) mod args;

@@ -12,7 +12,8 @@ pub(crate) struct CommandSpec {
     pub name: &'static str,
     /// The number of arguments including the name. A negative number is a minimum.
     pub arity: i64,
-    /// The flags that `COMMAND INFO` reports, separated by spaces. Without `readonly`, the command needs the write role.
+    /// The flags that `COMMAND INFO` reports, separated by spaces. Without `readonly`, the command needs the
+    /// write role.
     pub flags: &'static str,
     pub keys: KeySpec,
     /// Called once the arity has been checked. Its result depends only on the arguments.

@@ -1,7 +1,8 @@
 //! What `catstore undo` asks of a group: the state of keys and elements, and that a write depends on that state.
 //!
-//! Values are compared by their *digest*, the sum of a hash of each part. A sum does not depend on the order in which a hash
-//! or a set is stored, and can be continued page by page. It covers no deadlines and no delivery times.
+//! Values are compared by their *digest*, the sum of a hash of each part. A sum does not depend on the order
+//! in which a hash or a set is stored, and can be continued page by page. It covers no deadlines and no
+//! delivery times.
 
 use super::export::{PageQuery, key_type};
 use super::{hash, sorted_set};

@@ -2,7 +2,8 @@
 //!
 //! Each chunk is an ordinary write to a separate row, so large values are replicated, migrated and
 //! verified like small ones. One row per upload tracks its progress, and the last command turns the chunks
-//! into the value of a key. [`reclaim::uploads`](crate::kv::txn::reclaim::uploads) deals with those that never get there.
+//! into the value of a key. [`reclaim::uploads`](crate::kv::txn::reclaim::uploads) deals with those that
+//! never get there.
 
 use super::ttl::Ttl;
 use crate::api::Condition;
@@ -23,8 +24,9 @@ use smallvec::smallvec;
 const MAX_UPLOADS: u64 = 4096;
 
 /// A step of an upload. If the upload does not exist, every step but `PutChunk` fails with
-/// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`]. If a node sends the
-/// steps, only a discarded upload can cause either, and the error is [`ErrorCode::Interrupted`].
+/// [`ErrorCode::NotFound`]. A step inconsistent with earlier ones fails with [`ErrorCode::Conflict`]. If a
+/// node sends the steps, only a discarded upload can cause either, and the error is
+/// [`ErrorCode::Interrupted`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum UploadCommand {
     /// Stores a chunk, and starts the upload if necessary. Replies `OK`.

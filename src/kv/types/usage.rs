@@ -33,8 +33,8 @@ pub struct UsageQuery {
     pub key_type: Option<KeyType>,
     /// The range begins after this key.
     pub after: Option<Vec<u8>>,
-    /// The range ends with this key, which an earlier step has reached. That doubles the limits, so that the step reaches
-    /// it again even if keys have been added.
+    /// The range ends with this key, which an earlier step has reached. That doubles the limits, so that the
+    /// step reaches it again even if keys have been added.
     pub until: Option<Vec<u8>>,
     /// The number of entries after which the step ends.
     pub limit: usize,
