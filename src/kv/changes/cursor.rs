@@ -72,8 +72,9 @@ impl CursorKey {
         CursorKey(blake3::derive_key("catstore watch cursor", secret.expose()))
     }
 
-    /// Returns the key for the cursors of `caller` in the database `number`. The tokens of a database have their own, because an
-    /// older cursor would replay the changes of a dropped database with the same number.
+    /// Returns the key for the cursors of `caller` in the database `number`. The tokens of a database have
+    /// their own, because an older cursor would replay the changes of a dropped database with the same
+    /// number.
     pub fn for_caller(self, caller: &Caller, number: Option<u8>) -> CursorKey {
         let watched = caller.database_ids().find(|database| Some(database.number) == number);
         let Some(database) = watched.or(caller.database_id()) else { return self };

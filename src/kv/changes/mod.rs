@@ -1,8 +1,8 @@
 //! The change feed: the events that watchers receive, derived from the groups' logs.
 //!
 //! [`read`] turns the committed entries of one group into [`FeedRecord`]s. A [`Merge`] combines the records of all
-//! groups into [`Event`]s, and its entire state is a [`WatchCursor`]. A [`InitialListing`] reports the keys that existed at
-//! the [`Cut`] where the merge started. None of them does any I/O.
+//! groups into [`Event`]s, and its entire state is a [`WatchCursor`]. A [`InitialListing`] reports the keys
+//! that existed at the [`Cut`] where the merge started. None of them does any I/O.
 //!
 //! # Migrations
 //!
@@ -221,7 +221,8 @@ pub enum EventKind {
     Reset(ResetReason),
     /// A keyspace notification from `group`. Only a [complete](Filter::is_complete) feed has them.
     Notification { group: u32, notification: Arc<Notification> },
-    /// These databases were flushed. Unless the merge [outlives flushes](Merge::outlive_flushes), that is a reset instead.
+    /// These databases were flushed. Unless the merge [outlives flushes](Merge::outlive_flushes), that is a
+    /// reset instead.
     Flushed(Databases),
 }
 

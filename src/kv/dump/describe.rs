@@ -1,4 +1,5 @@
-//! Describes how a key differs between two snapshots, in a few short lines. The work does not depend on the size of the value.
+//! Describes how a key differs between two snapshots, in a few short lines. The work does not depend on the
+//! size of the value.
 
 use super::items;
 use super::state::element;

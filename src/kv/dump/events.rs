@@ -1,5 +1,5 @@
-//! What log entries say about keys, without a replay. The rows that a migration copies or purges have no events, and neither
-//! do staging keys.
+//! What log entries say about keys, without a replay. The rows that a migration copies or purges have no
+//! events, and neither do staging keys.
 
 use super::items;
 use crate::api::KeyType;

@@ -147,8 +147,8 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, request: &[u8]) -> Result<Vec<
     encoded.map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a backup").cause(error))
 }
 
-/// Returns the first catalog of `snapshot` that has libraries and follows that of the owner `after`. It is current only if the
-/// group has some of its owner's slots.
+/// Returns the first catalog of `snapshot` that has libraries and follows that of the owner `after`. It is
+/// current only if the group has some of its owner's slots.
 pub fn read_catalog(
     snapshot: &Snapshot,
     after: Option<LibraryOwner>,

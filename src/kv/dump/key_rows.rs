@@ -1,9 +1,9 @@
 //! Finds the rows of a few keys while they are replayed, so that the rest of a base need not be read.
 //!
-//! The rows of elements and chunks do not name their key. They have an ID, which is found in the key's record, or for a large
-//! element in that element's row. So a base is read in stages, each of which follows the IDs that the last one has found. In the
-//! log, an ID can be followed only if it is new. Otherwise some of its rows have been ignored, and the replay has to be repeated
-//! with the whole database.
+//! The rows of elements and chunks do not name their key. They have an ID, which is found in the key's
+//! record, or for a large element in that element's row. So a base is read in stages, each of which follows
+//! the IDs that the last one has found. In the log, an ID can be followed only if it is new. Otherwise some
+//! of its rows have been ignored, and the replay has to be repeated with the whole database.
 
 use super::items;
 use crate::api::SlotSet;

@@ -88,8 +88,8 @@ pub enum LoadStep {
     Restore(RestoreCommand),
 }
 
-/// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be counted before
-/// they are decoded, because an empty one takes 32 times more memory than input.
+/// Returns the number of strings if `load` begins with an entry of a stream or with a command. They must be
+/// counted before they are decoded, because an empty one takes 32 times more memory than input.
 fn count_strings(load: &[u8]) -> usize {
     const ITEM_STEP: u32 = 4;
     const ENTRY_ITEM: u32 = 3;
@@ -190,7 +190,8 @@ impl Builder {
             }
             (LoadStep::Expire(Some(expiry)), Some((key, _))) => {
                 match (self.transaction.commands.last_mut(), expiry) {
-                    // This saves writing the record twice. Any other time may have passed, and must then delete the key.
+                    // This saves writing the record twice. Any other time may have passed, and must then
+                    // delete the key.
                     (Some(Command::String(StringCommand::Set(set))), Expiry::In(1..)) if set.key == key => {
                         set.ttl = Ttl::Until(expiry);
                     }

@@ -1,5 +1,6 @@
-//! Remembers which keys a window of the logs has changed, and what has happened to them since. There can be too many for
-//! memory, so they are kept in a temporary directory. Events have versions, so the groups can be read in any order.
+//! Remembers which keys a window of the logs has changed, and what has happened to them since. There can be
+//! too many for memory, so they are kept in a temporary directory. Events have versions, so the groups can be
+//! read in any order.
 
 use super::events::{Effect, KeyEvent};
 use crate::api::slots::{SLOT_COUNT, slot};
@@ -257,8 +258,8 @@ impl Marks {
     }
 
     /// Adds the deletion of `key` at `version`. Returns whether it can be
-    /// reverted, in which case the window of this key ends here. That holds for one deletion of a key at most, because any further
-    /// one follows a creation.
+    /// reverted, in which case the window of this key ends here. That holds for one deletion of a key at
+    /// most, because any further one follows a creation.
     pub fn add_deletion(&mut self, key: &[u8], version: u64, deletion: Deletion) -> Result<bool> {
         let mark = self.get(key)?.unwrap_or_default();
         let is_new = mark.created.is_some_and(|created| created < version);

@@ -1,7 +1,7 @@
 //! The logical form of keys, in which data enters and leaves a cluster. It does not depend on how rows are stored.
 //!
-//! A value of any type and size is a sequence of [`Fragment`]s of about 1 MiB, or of one larger item. [`export`] reads fragments from a snapshot,
-//! and [`load`] turns them into transactions.
+//! A value of any type and size is a sequence of [`Fragment`]s of about 1 MiB, or of one larger item.
+//! [`export`] reads fragments from a snapshot, and [`load`] turns them into transactions.
 
 pub mod describe;
 pub mod events;

@@ -1,7 +1,7 @@
 //! What a continuous backup asks of a group, and how its rows and log entries become a snapshot again.
 //!
-//! Entries carry effects, so a replay runs no commands. The last entry of each batch or long transaction holds the counters,
-//! and with them the time. A replay may stop after any such entry.
+//! Entries carry effects, so a replay runs no commands. The last entry of each batch or long transaction
+//! holds the counters, and with them the time. A replay may stop after any such entry.
 
 use super::items;
 use super::key_rows::KeyRows;
@@ -118,8 +118,8 @@ const SOURCE_WORDS: usize = 1 << 19;
 
 /// The rows that the replay of one database needs.
 ///
-/// `MOVE` and `COPY` log a link to a large value instead of its bytes, so that they work at any size. A replay that meets a
-/// link to another database has to start again, with the *sources* of such links as well.
+/// `MOVE` and `COPY` log a link to a large value instead of its bytes, so that they work at any size. A
+/// replay that meets a link to another database has to start again, with the *sources* of such links as well.
 #[derive(Debug, Clone)]
 pub struct DatabaseRows {
     database: u8,
@@ -174,7 +174,8 @@ impl DatabaseRows {
         ranges
     }
 
-    /// Adds the sources that an entry needs. They may be links themselves, so entries must be passed from last to first.
+    /// Adds the sources that an entry needs. They may be links themselves, so entries must be passed from
+    /// last to first.
     pub fn add_sources(&mut self, payload: &[u8]) -> Result<()> {
         self.sources.resize(SOURCE_WORDS, 0);
         for item in items(payload)? {
@@ -263,7 +264,8 @@ impl Replay {
         self.only.is_none()
     }
 
-    /// Returns the ranges of the base that have to be [loaded](Replay::load) next. The base is complete once there are none.
+    /// Returns the ranges of the base that have to be [loaded](Replay::load) next. The base is complete once
+    /// there are none.
     pub fn next_ranges(&mut self) -> Vec<BaseRange> {
         let mut ranges = std::mem::take(&mut self.unread);
         if let Some(keys) = self.only.as_mut().and_then(|only| only.keys.as_mut()) {
@@ -351,8 +353,8 @@ impl Replay {
         }))
     }
 
-    /// Returns the keys after the last complete transaction. This is cheap, because the snapshot has no key counts, and claims
-    /// all slots. It remains readable while the replay continues, and must not outlive it.
+    /// Returns the keys after the last complete transaction. This is cheap, because the snapshot has no key
+    /// counts, and claims all slots. It remains readable while the replay continues, and must not outlive it.
     pub fn peek(&mut self) -> Result<Snapshot> {
         let view = match &self.before {
             Some(view) => Arc::clone(view),

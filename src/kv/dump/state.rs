@@ -1,7 +1,7 @@
 //! Reads single keys of a snapshot, in the terms in which a live group [answers an undo](crate::kv::types::undo).
 //!
-//! Keys are in their stored form. A key is absent if it has expired at the time of the snapshot, or if another group owned it.
-//! The functions fail if a value cannot be read.
+//! Keys are in their stored form. A key is absent if it has expired at the time of the snapshot, or if
+//! another group owned it. The functions fail if a value cannot be read.
 
 use super::{Fragment, KeyInfo};
 use crate::api::{Item, KeyType};

@@ -88,8 +88,8 @@ impl Request {
 
 /// The scripts that a sequence of transactions has called so far.
 ///
-/// `EVALSHA` names a source of up to 256 KiB in a few bytes, and a pipeline may repeat it a thousand times. The calls share
-/// the source in memory and between nodes, so only the first one counts it.
+/// `EVALSHA` names a source of up to 256 KiB in a few bytes, and a pipeline may repeat it a thousand times.
+/// The calls share the source in memory and between nodes, so only the first one counts it.
 #[derive(Debug, Default)]
 pub struct SharedSources(BTreeSet<ScriptDigest>);
 
@@ -119,8 +119,9 @@ impl SharedSources {
 /// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Wait {
-    /// How long the command stays parked before the leader responds with [`Stop::Blocked`](super::response::Stop::Blocked).
-    /// If this is 0, the command is not parked and returns nil.
+    /// How long the command stays parked before the leader responds with
+    /// [`Stop::Blocked`](super::response::Stop::Blocked). If this is 0, the command is not parked and returns
+    /// nil.
     pub timeout_ms: u32,
     /// The command's position in the wait queue, from the response to its previous attempt. 0 if there was none.
     pub rank: u64,
@@ -129,7 +130,8 @@ pub struct Wait {
 /// Commands that execute atomically, provided that all preconditions hold.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Transaction {
-    /// The client's request ID. A retry within ten minutes receives the original reply; see [`crate::kv::txn::clients::sessions`].
+    /// The client's request ID. A retry within ten minutes receives the original reply; see
+    /// [`crate::kv::txn::clients::sessions`].
     pub id: Option<String>,
     /// The conditions that are checked before the first command runs.
     pub preconditions: Vec<Precondition>,
@@ -210,7 +212,8 @@ pub enum Atomicity {
     /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
     #[default]
     Atomic,
-    /// The transaction is one command that [can be scattered](Command::scatter), or the commands that it was scattered into.
+    /// The transaction is one command that [can be scattered](Command::scatter), or the commands that it was
+    /// scattered into.
     PerGroup,
     /// All keys must belong to one group, and a command that fails rolls back the whole transaction. The outcome has
     /// no replies, so it is always small enough to be remembered for a request ID.
@@ -252,8 +255,8 @@ pub enum Expected {
 }
 
 impl Expected {
-    /// Converts an element of the reply to [`crate::kv::types::key::KeyCommand::Versions`] into the condition that the key is
-    /// unchanged.
+    /// Converts an element of the reply to [`crate::kv::types::key::KeyCommand::Versions`] into the condition
+    /// that the key is unchanged.
     pub fn from_versions_reply(reply: &Reply) -> Option<Expected> {
         match *reply {
             Reply::Integer(version @ 1..) => Some(Expected::Version(version.unsigned_abs())),

@@ -1,7 +1,7 @@
 //! Request IDs, which make it safe to repeat a write whose outcome is unknown.
 //!
-//! A request ID consists of a [session](crate::kv::txn::clients::sessions) and a number. The client library sends `SESSION:NUMBER`;
-//! any other ID is treated as a session with a single request.
+//! A request ID consists of a [session](crate::kv::txn::clients::sessions) and a number. The client library
+//! sends `SESSION:NUMBER`; any other ID is treated as a session with a single request.
 
 use super::request::{Transaction, serialize_commands};
 use crate::access::Tenant;

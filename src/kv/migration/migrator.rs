@@ -1,7 +1,8 @@
 //! Decides which migration step a group's leader takes next.
 //!
-//! The [`Migrator`] does no I/O: its driver carries out each [`MigratorAction`] and reports the result. It holds no durable
-//! state. A new leader starts with an empty one and learns the transfer position from the target.
+//! The [`Migrator`] does no I/O: its driver carries out each [`MigratorAction`] and reports the result. It
+//! holds no durable state. A new leader starts with an empty one and learns the transfer position from the
+//! target.
 //!
 //! The migrator never cancels a migration before the target has reported an abort, and never finishes one before
 //! the target has reported that it owns the slots.
@@ -85,11 +86,11 @@ pub enum MigratorAction {
     WaitUntil(u64),
     /// Submit the step to this group, then call [`Migrator::on_applied`].
     Propose(Step),
-    /// Submit the settings to this group, then call [`Migrator::on_applied`]. They are no part of a migration, but must not
-    /// overtake the adoption of slots after a promotion.
+    /// Submit the settings to this group, then call [`Migrator::on_applied`]. They are no part of a
+    /// migration, but must not overtake the adoption of slots after a promotion.
     Configure(GroupSettings),
-    /// Call [`read_chunk`](super::transfer::read_chunk), turn the chunk into a step with [`Migrator::import`], and continue
-    /// as for [`MigratorAction::CallTarget`].
+    /// Call [`read_chunk`](super::transfer::read_chunk), turn the chunk into a step with
+    /// [`Migrator::import`], and continue as for [`MigratorAction::CallTarget`].
     Send(Outgoing, TransferPosition),
     /// Submit the step to the leader of the given group, then call [`Migrator::on_reply`].
     CallTarget(u32, Step),
@@ -200,7 +201,8 @@ impl Migrator {
         action
     }
 
-    /// Returns the step that sends `chunk`, which was read for [`MigratorAction::Send`] at the applied index of `inputs`.
+    /// Returns the step that sends `chunk`, which was read for [`MigratorAction::Send`] at the applied index
+    /// of `inputs`.
     pub fn import(
         &mut self,
         inputs: &Inputs<'_>,

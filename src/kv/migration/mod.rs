@@ -37,8 +37,8 @@
 //!
 //! # Database 0
 //!
-//! The source cancels a migration that would split database 0 while it must stay whole, and ignores its `Freeze`. If all of
-//! the database moves, the last `Import` carries its mark.
+//! The source cancels a migration that would split database 0 while it must stay whole, and ignores its
+//! `Freeze`. If all of the database moves, the last `Import` carries its mark.
 //!
 //! # Corrupt values
 //!

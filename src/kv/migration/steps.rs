@@ -170,12 +170,12 @@ fn set_throttle(txn: &mut Txn<'_>, id: u64, limit: u64, duration_ms: u64) {
     }
 }
 
-/// Freezes the slots, unless too many dead or expired keys remain to be deleted. In that case, the migrator proposes the
-/// step again.
+/// Freezes the slots, unless too many dead or expired keys remain to be deleted. In that case, the migrator
+/// proposes the step again.
 ///
 /// Imported keys expire late on the target. A key that the source has reported as expired would therefore reappear,
-/// so its deletion must be in the outbox before the outbox becomes final. The target has no floor, so the same holds for
-/// a dead key.
+/// so its deletion must be in the outbox before the outbox becomes final. The target has no floor, so the
+/// same holds for a dead key.
 fn freeze(txn: &mut Txn<'_>, id: u64) -> Result<(), Failure> {
     // The mark may have arrived since the migrator decided on this step.
     let is_forbidden = |out: &Outgoing| txn.control().forbids_split(&out.slots, txn.slots().is_whole(0));

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Makes every replica retain the entries that have not been archived yet, up to a limit. Times are in Unix milliseconds.
+/// Makes every replica retain the entries that have not been archived yet, up to a limit. Times are in Unix
+/// milliseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArchiveHold {
     /// The random ID of the archiver that has the lease, or 0.
@@ -25,7 +26,8 @@ pub struct ArchiveHold {
     pub repository: Option<String>,
     /// The last session of an archiver there, which the next one continues.
     pub session: Option<u32>,
-    /// Whether the cluster was restored from that session, and has not been archived since. Nothing is retained meanwhile.
+    /// Whether the cluster was restored from that session, and has not been archived since. Nothing is
+    /// retained meanwhile.
     pub is_restored: bool,
     /// What the archiver fails to do.
     pub problem: Option<String>,

@@ -65,7 +65,8 @@ impl ControlState {
         postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
     }
 
-    /// Returns whether the group may write the rows and entries of this cluster version, because every node can read them.
+    /// Returns whether the group may write the rows and entries of this cluster version, because every node
+    /// can read them.
     pub fn supports(&self, version: u32) -> bool {
         version <= self.cluster_version.max(OLDEST_VERSION)
     }

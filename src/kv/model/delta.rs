@@ -1,7 +1,7 @@
 //! The new contents of a page, as a difference from its previous contents.
 //!
-//! A delta is the size (u16) and the CRC-32 (u32) of the new contents, both little-endian, followed by an LZ4 block whose
-//! dictionary is the previous contents.
+//! A delta is the size (u16) and the CRC-32 (u32) of the new contents, both little-endian, followed by an LZ4
+//! block whose dictionary is the previous contents.
 
 use crate::error::{Error, ErrorCode, Result};
 use crate::store::record::checksum;

@@ -119,7 +119,8 @@ pub enum Instruction {
     Notify(Notification),
     /// Identifies the client whose transaction this is, so that it is not told about its own changes.
     Origin(NonZeroU64),
-    /// Precedes `Acquired` and `Released`, and tells watchers which slots have `moved`, and which are `owned` afterwards.
+    /// Precedes `Acquired` and `Released`, and tells watchers which slots have `moved`, and which are `owned`
+    /// afterwards.
     Handover { moved: SlotSet, owned: SlotSet },
     /// The transaction belongs to this undo, and shares its entry with no other client.
     Undo(UndoTag),

@@ -70,7 +70,8 @@ pub fn malformed() -> Failure {
     Failure::Abort(error.hint("this is a bug in catstore; please report it, and delete the key"))
 }
 
-/// Returns the error for a transaction that needs keys of two groups. They are in these `databases`, which may be the same.
+/// Returns the error for a transaction that needs keys of two groups. They are in these `databases`, which
+/// may be the same.
 pub fn cross_slot(detail: impl Into<String>, databases: [u8; 2]) -> Error {
     let pin = |database: u8| {
         let whole = if database == 0 { " --whole" } else { "" };

@@ -1,8 +1,8 @@
 //! Keys in their stored form.
 //!
-//! A key whose name is too long cannot be created, so it is missing for every other command. A cache that uses whole queries
-//! as keys then gets a miss instead of an error. Such a name is cut to one byte more than the limit, which keeps it impossible,
-//! and bounds what it costs.
+//! A key whose name is too long cannot be created, so it is missing for every other command. A cache that
+//! uses whole queries as keys then gets a miss instead of an error. Such a name is cut to one byte more than
+//! the limit, which keeps it impossible, and bounds what it costs.
 
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::encoding::codec::Blob;

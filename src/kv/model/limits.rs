@@ -47,8 +47,8 @@ impl RequestLimits {
         RequestLimits { value_bytes, bytes: transaction_bytes as usize, keys }
     }
 
-    /// Returns the [size](crate::api::Item::size_of) of the largest item of a collection. It leaves room for the keys, pages
-    /// and commands that restoring the item takes.
+    /// Returns the [size](crate::api::Item::size_of) of the largest item of a collection. It leaves room for
+    /// the keys, pages and commands that restoring the item takes.
     pub fn item_bytes(&self) -> usize {
         self.bytes.saturating_sub(32 * super::MAX_KEY_LEN)
     }

@@ -27,7 +27,8 @@ pub struct Migrations {
     /// The start of the group's current period of slot ownership. A watcher that discovers the group starts reading
     /// from this point.
     pub ownership_period: OwnershipPeriod,
-    /// The same for each database, which is named by all of its slots. Databases that arrived together share an element.
+    /// The same for each database, which is named by all of its slots. Databases that arrived together share
+    /// an element.
     pub database_periods: Vec<(SlotSet, OwnershipPeriod)>,
     /// The size of the keys and values that the current purge has removed.
     pub purged_bytes: u64,
@@ -211,7 +212,8 @@ impl Migrations {
         self.active_outgoing().map(|out| out.id).or(self.active_incoming().map(|incoming| incoming.id))
     }
 
-    /// Returns `true` if finished migrations have left rows that [`Step::Purge`](crate::kv::migration::Step::Purge) must delete.
+    /// Returns `true` if finished migrations have left rows that
+    /// [`Step::Purge`](crate::kv::migration::Step::Purge) must delete.
     pub fn needs_purge(&self) -> bool {
         !self.purge.is_empty() || self.outbox_start < self.first_needed_change()
     }

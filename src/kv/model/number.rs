@@ -73,7 +73,8 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     Some(sign * scale(u128::from_str_radix(&digits, 16).ok()? as f64))
 }
 
-/// Formats a number with the fewest digits that parse back exactly, in the notation that `fpconv_dtoa` in Redis chooses.
+/// Formats a number with the fewest digits that parse back exactly, in the notation that `fpconv_dtoa` in
+/// Redis chooses.
 pub fn format_double(double: f64) -> String {
     const MAX_INTEGER: f64 = (1u64 << 62) as f64;
     if !double.is_finite() || double == 0.0 {

@@ -160,7 +160,8 @@ pub struct Value {
 /// The contents of a [`Value`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ValueData {
-    /// The value itself. It can exceed [`crate::store::record::CHUNK_SIZE`] bytes only if it is a string stored as blocks.
+    /// The value itself. It can exceed [`crate::store::record::CHUNK_SIZE`] bytes only if it is a string
+    /// stored as blocks.
     Inline(Blob),
     /// A reference to chunks that have yet to be read.
     Chunked(ChunkedValue),

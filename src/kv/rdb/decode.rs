@@ -180,7 +180,8 @@ fn read_compact<E: From<DecodeError>>(
     Ok(())
 }
 
-/// Reads an item of a collection that has no compact encoding. Redis counts expiry times from `first_expiry`, starting at 1.
+/// Reads an item of a collection that has no compact encoding. Redis counts expiry times from `first_expiry`,
+/// starting at 1.
 fn read_item(
     input: &mut impl Read,
     value_type: u8,

@@ -5,8 +5,8 @@
 //! bytes that have arrived.
 //!
 //! The format has no specification other than `rdb.c`, `listpack.c` and `ziplist.c` in Redis. Every released version
-//! can be read. What is written has version 10, that of Redis 7.0, which later servers load too. The exception is a hash
-//! with field TTLs, which needs Redis 7.4, or the [`Dialect`] of Valkey 9.
+//! can be read. What is written has version 10, that of Redis 7.0, which later servers load too. The
+//! exception is a hash with field TTLs, which needs Redis 7.4, or the [`Dialect`] of Valkey 9.
 
 mod compact;
 mod decode;

@@ -83,7 +83,9 @@ fn announced_lengths_are_not_allocated() {
 
 proptest! {
     #[test]
-    fn streams_survive_a_round_trip(values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..150)) {
+    fn streams_survive_a_round_trip(
+        values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..200), 0..150)
+    ) {
         let items = stream(values);
         let expected = [Part::Begin(KeyType::Stream)].into_iter().chain(items.iter().cloned().map(Part::Item));
         prop_assert_eq!(decode(&encode(KeyType::Stream, &items), 10).unwrap(), expected.collect::<Vec<_>>());

@@ -71,8 +71,8 @@ impl<'a, 't> Calls<'a, 't> {
         Ok(true)
     }
 
-    /// Returns the kind of an error that the script has raised or returned. Tables are compared by identity, so a script
-    /// can pass on a limit that it has met, but cannot imitate one.
+    /// Returns the kind of an error that the script has raised or returned. Tables are compared by identity,
+    /// so a script can pass on a limit that it has met, but cannot imitate one.
     pub(super) fn kind_of(&self, error: Item<'_>) -> CommandErrorKind {
         if self.has_met_limit && matches!(error, Item::Table(table) if table.is_marked()) {
             CommandErrorKind::Limit

@@ -35,7 +35,8 @@ pub fn library_name(source: &[u8]) -> Result<String, CommandError> {
     let name = name.ok_or(CommandError::new("ERR Library name was not given"))?;
     if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
         return Err(CommandError::new(
-            "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least one character long",
+            "ERR Library names can only contain letters, numbers, or underscores(_) and must be at least \
+             one character long",
         ));
     }
     if !engine.eq_ignore_ascii_case("lua") {

@@ -4,9 +4,9 @@
 //! # Unwinding
 //!
 //! `mlua` builds Luau with C++ exceptions, not with `longjmp`. Any operation that pushes a value, which includes
-//! reading a table, throws if the script is out of memory. The exception runs the destructors of the Rust frames that it
-//! passes, and ends at the nearest `pcall` or [`enter`]. Do not use a [`Stack`] inside `catch_unwind`, which may abort
-//! the process when it meets an exception.
+//! reading a table, throws if the script is out of memory. The exception runs the destructors of the Rust
+//! frames that it passes, and ends at the nearest `pcall` or [`enter`]. Do not use a [`Stack`] inside
+//! `catch_unwind`, which may abort the process when it meets an exception.
 //!
 //! A panic passes through Luau, which catches only C++ types, so a script cannot intercept it. The virtual machine
 //! remains in the middle of its call, and should be dropped.
@@ -17,8 +17,8 @@
 //!
 //! - Positions are relative to the running function, so [`Stack::state`] checks that this is the stack's own.
 //! - Every push goes through [`Stack::grow`].
-//! - The collector neither moves nor frees what is on the stack. An [`Item`] borrows the stack, and its value can only be
-//!   removed through `&mut Stack`. Arguments are never removed.
+//! - The collector neither moves nor frees what is on the stack. An [`Item`] borrows the stack, and its value
+//!   can only be removed through `&mut Stack`. Arguments are never removed.
 
 use super::library::{Context, message_of};
 use mlua::{Function, IntoLuaMulti, Lua, ffi, lua_State};
@@ -143,8 +143,8 @@ impl Item<'_> {
     }
 }
 
-/// The frame of one Rust function: its arguments, which live for `'a`, and then the values that it has pushed. Positions
-/// start at 1. A method panics if the values that it pops have not been pushed.
+/// The frame of one Rust function: its arguments, which live for `'a`, and then the values that it has
+/// pushed. Positions start at 1. A method panics if the values that it pops have not been pushed.
 pub(super) struct Stack<'a> {
     state: *mut lua_State,
     shared: &'a Shared,
@@ -198,8 +198,8 @@ impl<'a> Stack<'a> {
         self.state
     }
 
-    /// Returns the first `N` values of the frame, padded with nil. The borrow is exclusive, so these cannot be the values
-    /// that a [`Table`] pushes for a moment.
+    /// Returns the first `N` values of the frame, padded with nil. The borrow is exclusive, so these cannot
+    /// be the values that a [`Table`] pushes for a moment.
     pub(super) fn first<const N: usize>(&mut self) -> [Item<'_>; N] {
         let stack = &*self;
         std::array::from_fn(|index| stack.get(saturate(index + 1)))

@@ -415,7 +415,8 @@ fn cpu_time() -> Duration {
 fn assert_aborted(mut group: Group, limit: &str, attacks: &[&str]) {
     for (prefix, attack) in (0..).zip(attacks) {
         let source = format!(
-            "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() {attack} end, type)"
+            "--!optimize 2\nlocal prefix = '{prefix}' redis.call('set', prefix .. 'k', 1) xpcall(function() \
+             {attack} end, type)"
         );
         let started = cpu_time();
         let result = eval_as(

@@ -1,8 +1,9 @@
 //! The shape of the root: its height, and the leaves that hang directly from it.
 //!
 //! A queue is written only at its ends. So that these writes change no branch, the leaf at an end that is written is
-//! *lifted* out of its branch and becomes a child of the root, as in a finger tree (Guibas et al., "A New Representation
-//! for Linear Lists", 1977). When that leaf splits, its inner half is *lowered* into the branches.
+//! *lifted* out of its branch and becomes a child of the root, as in a finger tree (Guibas et al., "A New
+//! Representation for Linear Lists", 1977). When that leaf splits, its inner half is *lowered* into the
+//! branches.
 //!
 //! ```text
 //!            root
@@ -12,7 +13,8 @@
 //!       leaf leaf leaf
 //! ```
 //!
-//! The other children of the root are its *body*. Only a root above level 1 has lifted leaves, and it always has a body.
+//! The other children of the root are its *body*. Only a root above level 1 has lifted leaves, and it always
+//! has a body.
 
 use super::page::{BranchCell, End, Page, Separator, Total};
 use super::{PageStore, Tree};

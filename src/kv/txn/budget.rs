@@ -13,7 +13,8 @@ const ROWS_PER_TIME_CHECK: u64 = 64;
 const UNTIMED_WORK_BYTES: u64 = 4 << 20;
 
 /// What to do about a transaction that has reached its time limit.
-pub const TIME_HINT: &str = "do less work at a time, or raise --max-transaction-time: the lower of the database's and the nodes' applies";
+pub const TIME_HINT: &str = "do less work at a time, or raise --max-transaction-time: the lower of the \
+    database's and the nodes' applies";
 
 /// The limits for internal steps, which use [`Budget::is_half_spent`] to decide when to stop.
 const INTERNAL: Limits = Limits {
@@ -263,7 +264,8 @@ impl<'a> Budget<'a> {
         let detail = match written_bytes.checked_div(min_row_bytes) {
             Some(rows) => format!("a transaction may write at most {written} MiB and {rows} rows"),
             None => format!(
-                "a transaction may read and rewrite at most {work} MiB of stored values, and write at most {written} MiB"
+                "a transaction may read and rewrite at most {work} MiB of stored values, and write at most \
+                 {written} MiB"
             ),
         };
         self.exceeded(

@@ -1,13 +1,15 @@
 //! The interface between commands and the rows.
 //!
 //! A [`Txn`] reads the `published` state, writes to an `overlay`, and charges its work to a `budget` from the `config`.
-//! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and [`reclaim`]
-//! deletes rows in the background. [`clients`] is what a group remembers between requests, and [`verify`] checks the rows.
-//! `policies` enforces the size limits of databases, and `libraries` stores the libraries of functions.
+//! [`records`] stores whole keys. [`strings`] and [`collection`] store the values that need further rows, and
+//! [`reclaim`] deletes rows in the background. [`clients`] is what a group remembers between requests, and
+//! [`verify`] checks the rows. `policies` enforces the size limits of databases, and `libraries` stores the
+//! libraries of functions.
 //!
-//! A rollback discards the overlay's rows and the [`GroupState`]. It does not undo changes to the leader's *hints*, such as
-//! the times of reads, the victims of eviction and the history of deletions. Later writes reuse the versions of a transaction
-//! that was rolled back, so a hint may only choose what to look at, or make a client retry. The rows decide what is deleted.
+//! A rollback discards the overlay's rows and the [`GroupState`]. It does not undo changes to the leader's
+//! *hints*, such as the times of reads, the victims of eviction and the history of deletions. Later writes
+//! reuse the versions of a transaction that was rolled back, so a hint may only choose what to look at, or
+//! make a client retry. The rows decide what is deleted.
 
 mod budget;
 pub mod clients;
@@ -63,7 +65,8 @@ pub struct Environment<'a> {
     pub view: &'a dyn View,
     /// The in-memory state that corresponds to `view`.
     pub applied: &'a Published,
-    /// The version that readers see. It is lower than that of `applied` if `view` includes entries that may yet be lost.
+    /// The version that readers see. It is lower than that of `applied` if `view` includes entries that may
+    /// yet be lost.
     pub published_version: u64,
     /// The microseconds after which a request begins no further transaction, and a step of cleanup ends.
     pub turn_us: u64,
@@ -619,8 +622,8 @@ impl<'a> Txn<'a> {
         if fits { Ok(()) } else { Err(self.budget.too_much_data()) }
     }
 
-    /// Returns whether a value of `bytes` can be written, in rows that take `overhead` more. Defers the transaction if that takes a
-    /// larger budget.
+    /// Returns whether a value of `bytes` can be written, in rows that take `overhead` more. Defers the
+    /// transaction if that takes a larger budget.
     pub fn can_write(&self, bytes: u64, overhead: u64) -> Result<bool, Failure> {
         match self.check_written(bytes + overhead).and_then(|()| self.check_work(bytes)) {
             Err(Failure::NeedsFullBudget) => Err(Failure::NeedsFullBudget),
@@ -709,7 +712,8 @@ impl<'a> Txn<'a> {
         self.is_refused_when_full = true;
     }
 
-    /// Runs a call of a script. A full Redis refuses only the first write of a script, which the caller tells with `is_refused`.
+    /// Runs a call of a script. A full Redis refuses only the first write of a script, which the caller tells
+    /// with `is_refused`.
     pub fn with_refusal_when_full<T>(&mut self, is_refused: bool, call: impl FnOnce(&mut Self) -> T) -> T {
         let before = self.is_refused_when_full;
         let result = call(self);

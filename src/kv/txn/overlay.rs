@@ -1,8 +1,8 @@
 //! The log entry that a batch is building, readable by row and with savepoints.
 //!
 //! A write is encoded straight into the entry, and an ordered index points to the latest one for each row. Rolling back
-//! truncates the entry. A transaction's part of the entry is rewritten only if it has overwritten its own writes, or has
-//! instructions or large values.
+//! truncates the entry. A transaction's part of the entry is rewritten only if it has overwritten its own
+//! writes, or has instructions or large values.
 //!
 //! Consecutive transactions tend to change the same pages of a tree, so pages are kept apart, and only their final
 //! images are appended to the entry.
@@ -166,8 +166,8 @@ impl Overlay {
         self.committed.payload + self.committed.sizes.page_bytes
     }
 
-    /// Returns the entry. There must be no current transaction, and the rows cannot be read afterwards. `before` has the
-    /// rows to which the entry will be applied.
+    /// Returns the entry. There must be no current transaction, and the rows cannot be read afterwards.
+    /// `before` has the rows to which the entry will be applied.
     pub fn take_payload(&mut self, before: &dyn View) -> Result<Vec<u8>> {
         let mut payload = std::mem::take(&mut self.payload);
         if !self.pages.is_empty() {

@@ -1,7 +1,7 @@
 //! Sets the policies of databases, and enforces their size limits.
 //!
-//! A write's size is known only once it has run, so a transaction is judged after its last command, by its net effect on each
-//! database. Take a database with a limit of 100 MB that holds 99 MB, and does not evict:
+//! A write's size is known only once it has run, so a transaction is judged after its last command, by its
+//! net effect on each database. Take a database with a limit of 100 MB that holds 99 MB, and does not evict:
 //!
 //! | Next write | Outcome | Reason |
 //! |---|---|---|
@@ -10,11 +10,11 @@
 //! | `LMOVE` of a job | Admitted | Commands without that flag share a small *headroom*, so a full queue can be drained |
 //! | `DEL` | Admitted | A transaction that does not grow the database always is |
 //!
-//! A *cache* is a database that evicts. It admits the write that crosses its limit too, and reports a [`Shortage`] so that
-//! keys are evicted. Further writers wait for that instead of failing.
+//! A *cache* is a database that evicts. It admits the write that crosses its limit too, and reports a
+//! [`Shortage`] so that keys are evicted. Further writers wait for that instead of failing.
 //!
-//! The *excess* of a database is what it may hold beyond its limit through no fault of its writers, for example because the
-//! limit has been lowered. See [`DatabaseState::excess`].
+//! The *excess* of a database is what it may hold beyond its limit through no fault of its writers, for
+//! example because the limit has been lowered. See [`DatabaseState::excess`].
 
 use super::Txn;
 use crate::api::slots::split_database;
@@ -150,8 +150,8 @@ impl Txn<'_> {
     }
 
     /// Checks the writes so far against the policies of their databases, and adds what has to be removed to
-    /// `shortages`. `upload_bytes` is the least size that the key will have if the transaction is a step of an upload, and
-    /// otherwise 0. `is_exempt` tells whether the transaction may exceed a limit.
+    /// `shortages`. `upload_bytes` is the least size that the key will have if the transaction is a step of
+    /// an upload, and otherwise 0. `is_exempt` tells whether the transaction may exceed a limit.
     ///
     /// # Errors
     ///
@@ -189,7 +189,8 @@ impl Txn<'_> {
             return Err(Failure::Throttled);
         }
 
-        // The end of an upload adds nothing to the size, but turns its bytes into a key, for which a cache has to make room.
+        // The end of an upload adds nothing to the size, but turns its bytes into a key, for which a cache
+        // has to make room.
         let grows_cache = state.policy.evict.is_on() && change.key_bytes() > 0;
         if change.bytes <= 0 && !grows_cache {
             return Ok(());
@@ -274,7 +275,8 @@ impl Txn<'_> {
         self.control_mut().databases.insert(growth.database, DatabaseState { excess, ..growth.state });
     }
 
-    /// Returns whether the deleted values of `database` take more space than their budget. Writers then wait for cleanup.
+    /// Returns whether the deleted values of `database` take more space than their budget. Writers then wait
+    /// for cleanup.
     pub(super) fn has_too_much_garbage(&mut self, database: u8) -> bool {
         let garbage = self.count_of(database).garbage.unsigned_abs();
         self.limited(database).is_some_and(|state| garbage > state.garbage_budget())

@@ -161,7 +161,8 @@ impl Txn<'_> {
         expired
     }
 
-    /// Returns whether setting the expiry time `time` deletes a key or a field. Nothing expires for the holder of a lock.
+    /// Returns whether setting the expiry time `time` deletes a key or a field. Nothing expires for the
+    /// holder of a lock.
     pub fn is_past(&self, time: u64) -> bool {
         time <= self.now() && self.held_lock.is_none()
     }
@@ -238,8 +239,8 @@ impl Txn<'_> {
         }
     }
 
-    /// Copies a row that holds a part of a value, but not its chunks. If that part is in the value log, only its location
-    /// is logged.
+    /// Copies a row that holds a part of a value, but not its chunks. If that part is in the value log, only
+    /// its location is logged.
     pub fn copy_value(&mut self, from: &[u8], to: &[u8]) -> Result<(), Failure> {
         let Stored { meta, body, .. } = self.load(from)?.ok_or_else(missing_part)?;
         match body {
@@ -470,9 +471,12 @@ impl Txn<'_> {
             }
             _ => {
                 self.duplicate(source, destination, Change::Replaced).map_err(|failure| match failure {
-                    Failure::Abort(error) if error.code() == ErrorCode::RequestTooLarge => Failure::Abort(
-                        error.hint("RENAME copies nothing if the keys share a {hash tag}, or are in databases 1 to 254"),
-                    ),
+                    Failure::Abort(error) if error.code() == ErrorCode::RequestTooLarge => {
+                        Failure::Abort(error.hint(
+                            "RENAME copies nothing if the keys share a {hash tag}, or are in \
+                            databases 1 to 254",
+                        ))
+                    }
                     failure => failure,
                 })?;
                 self.delete(source, Change::RenamedFrom).map(drop)

@@ -1,11 +1,12 @@
 //! Notices when a client uses database 0 as a whole, and marks it.
 //!
-//! There is one rule: a transaction in database 0 *uses it as a whole* if it needs two of its slots. It needs the slot that
-//! it is routed by, those of the keys that it declares or accesses, and all slots if it lists or counts the keys.
+//! There is one rule: a transaction in database 0 *uses it as a whole* if it needs two of its slots. It needs
+//! the slot that it is routed by, those of the keys that it declares or accesses, and all slots if it lists
+//! or counts the keys.
 //!
 //! The mark is committed before the reply, and a migration does not freeze a part of a marked database. While a part is
-//! frozen, the target may already own it, so such a transaction waits for the outcome. No transaction that has worked is
-//! therefore broken by a split.
+//! frozen, the target may already own it, so such a transaction waits for the outcome. No transaction that
+//! has worked is therefore broken by a split.
 
 use super::Txn;
 use crate::api::Layout;

@@ -37,8 +37,8 @@ const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
 /// A long transaction is logged if it takes this many microseconds.
 const LOGGED_EVALUATION_US: u64 = 1_000_000;
 
-/// What an application pays for each row and byte that it writes, in nanoseconds. Every replica has to log, apply and compact
-/// them, and that time cannot be measured for one request.
+/// What an application pays for each row and byte that it writes, in nanoseconds. Every replica has to log,
+/// apply and compact them, and that time cannot be measured for one request.
 const ROW_PRICE_NS: u64 = 3000;
 const BYTE_PRICE_NS: u64 = 8;
 
@@ -401,7 +401,8 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Returns the time limit that the operator has set for the database of `request`. A restore must not fail because of it.
+    /// Returns the time limit that the operator has set for the database of `request`. A restore must not
+    /// fail because of it.
     fn time_limit_us(&self, request: &Request) -> u64 {
         let is_load =
             request.transactions.iter().all(|transaction| sizes::is_exempt(&request.caller, transaction));
@@ -440,8 +441,8 @@ impl<'a> Batch<'a> {
         })
     }
 
-    /// Implements [`Evaluator::evaluate`]: runs the transactions of `request` in order, for as long as they fit. The router
-    /// submits the rest again. Returns `None` if the first one needs more `effort`.
+    /// Implements [`Evaluator::evaluate`]: runs the transactions of `request` in order, for as long as they
+    /// fit. The router submits the rest again. Returns `None` if the first one needs more `effort`.
     ///
     /// If `callers` is given, also serves the blocked commands that each transaction has woken.
     fn evaluate_request(
@@ -553,7 +554,8 @@ impl<'a> Batch<'a> {
         Some(response)
     }
 
-    /// Returns whether the first transaction of a request may run. Time is no obstacle, so that every request makes progress.
+    /// Returns whether the first transaction of a request may run. Time is no obstacle, so that every request
+    /// makes progress.
     fn can_begin_request(&self) -> bool {
         let has_room = self.overlay.committed_bytes() < self.environment.applied.config.batch_bytes;
         !self.sealed && (has_room || !self.has_effects)

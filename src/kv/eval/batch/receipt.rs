@@ -1,8 +1,9 @@
 //! Collects the [receipt](crate::kv::txn::clients::receipts) of a request while it is evaluated.
 //!
-//! The first transaction that has an effect stores the receipt, and so finds out whether the request is still wanted. So
-//! does one with a large result, which may need a larger budget, and which ends the request. Any other results are
-//! added when the request ends. Those after the last effect are left out, because their transactions can run again.
+//! The first transaction that has an effect stores the receipt, and so finds out whether the request is still
+//! wanted. So does one with a large result, which may need a larger budget, and which ends the request. Any
+//! other results are added when the request ends. Those after the last effect are left out, because their
+//! transactions can run again.
 
 use crate::error::Result;
 use crate::kv::eval::request::Request;

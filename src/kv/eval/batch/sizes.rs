@@ -1,7 +1,8 @@
 //! Keeps databases within their size limits while a batch is evaluated.
 //!
-//! Eviction or expiry directly follows the write that needs it, as a transaction of its own in the same entry. The queue
-//! charges its time to the writer, so a cache that is written quickly slows down its own clients.
+//! Eviction or expiry directly follows the write that needs it, as a transaction of its own in the same
+//! entry. The queue charges its time to the writer, so a cache that is written quickly slows down its own
+//! clients.
 
 use super::Batch;
 use crate::access::Caller;

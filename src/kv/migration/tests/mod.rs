@@ -613,7 +613,8 @@ fn golden_migration() {
     (0..8).for_each(|_| pair.write());
     pair.start_migration(1, SlotSet::all());
     let mut text = String::from(
-        "# All slots migrate during writes. Each line is a log entry of one group. At most one group serves at a time.\n",
+        "# All slots migrate during writes. Each line is a log entry of one group. At most one group serves \
+         at a time.\n",
     );
     while pair.source.published().control.migrations.done() != 1
         || pair.source.published().control.migrations.needs_purge()

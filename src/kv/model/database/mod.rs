@@ -16,11 +16,13 @@ const MIN_GARBAGE_BYTES: u64 = 16 << 20;
 pub struct DatabaseState {
     #[serde(with = "stored_policy")]
     pub policy: DatabasePolicy,
-    /// The bytes by which a lowered limit, a restore, an import or one large write has left the database above its limit.
-    /// They do not count against the writers of a cache or the headroom. Cleanup lowers this as the database shrinks.
+    /// The bytes by which a lowered limit, a restore, an import or one large write has left the database
+    /// above its limit. They do not count against the writers of a cache or the headroom. Cleanup lowers this
+    /// as the database shrinks.
     pub excess: u64,
-    /// What the database may have of garbage beyond its usual budget. Deleting the keys that were above the limit takes no
-    /// more disk space, so no writer has to wait for that. Cleanup lowers this as the keys and the garbage shrink.
+    /// What the database may have of garbage beyond its usual budget. Deleting the keys that were above the
+    /// limit takes no more disk space, so no writer has to wait for that. Cleanup lowers this as the keys and
+    /// the garbage shrink.
     pub excess_garbage: u64,
 }
 
@@ -48,8 +50,8 @@ impl DatabaseState {
         self.policy.max_size.unwrap_or(u64::MAX)
     }
 
-    /// Returns the number of bytes by which `count` is above the limit. In a cache, unfinished uploads have a budget of their
-    /// own, so that nothing is evicted for a value that may turn out to be too large.
+    /// Returns the number of bytes by which `count` is above the limit. In a cache, unfinished uploads have a
+    /// budget of their own, so that nothing is evicted for a value that may turn out to be too large.
     pub fn overshoot(&self, count: KeyCount) -> u64 {
         let bytes = if self.policy.evict.is_on() { count.key_bytes() } else { count.bytes };
         u64::try_from(bytes).unwrap_or(0).saturating_sub(self.limit())
@@ -60,8 +62,8 @@ impl DatabaseState {
         u64::try_from(count.bytes + count.garbage).unwrap_or(0).saturating_sub(self.limit())
     }
 
-    /// Returns how many bytes of garbage the database may have before its writers wait for cleanup. Flushing a full database
-    /// stays within that.
+    /// Returns how many bytes of garbage the database may have before its writers wait for cleanup. Flushing
+    /// a full database stays within that.
     pub fn garbage_budget(&self) -> u64 {
         let usual = self.limit().saturating_add(self.headroom()).max(MIN_GARBAGE_BYTES);
         usual.saturating_add(self.excess.max(self.excess_garbage))

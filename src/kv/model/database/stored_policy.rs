@@ -1,11 +1,13 @@
 //! How the policy of a database is encoded in rows, and in messages between nodes.
 //!
-//! [`DatabasePolicy`] is JSON of the public API, and may gain a field in any release. `postcard` encodes a struct by position,
-//! so storing it directly would change the encoding of every policy. Instead, a policy is stored as its revision and a list of
-//! the settings that differ from their defaults. A cache with a limit of 1,000 bytes is `[MaxSize(1000), EvictAllKeys]`.
+//! [`DatabasePolicy`] is JSON of the public API, and may gain a field in any release. `postcard` encodes a
+//! struct by position, so storing it directly would change the encoding of every policy. Instead, a policy is
+//! stored as its revision and a list of the settings that differ from their defaults. A cache with a limit of
+//! 1,000 bytes is `[MaxSize(1000), EvictAllKeys]`.
 //!
-//! A later release adds a variant to [`Setting`]. Old policies then keep their encoding, and so does every new policy that
-//! does not use the setting. The masters refuse the setting until the cluster version allows it.
+//! A later release adds a variant to [`Setting`]. Old policies then keep their encoding, and so does every
+//! new policy that does not use the setting. The masters refuse the setting until the cluster version allows
+//! it.
 
 use crate::api::{DatabasePolicy, Eviction, Layout, Parent};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

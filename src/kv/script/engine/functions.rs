@@ -1,7 +1,7 @@
 //! The libraries of a virtual machine.
 //!
-//! A virtual machine keeps the catalog that it has last seen, and runs the body of a library when one of its functions is
-//! first called. A later call only compares the stamp of the catalog.
+//! A virtual machine keeps the catalog that it has last seen, and runs the body of a library when one of its
+//! functions is first called. A later call only compares the stamp of the catalog.
 
 use super::{Engine, error_text, with_engine};
 use crate::encoding::codec::Blob;

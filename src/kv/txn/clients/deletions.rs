@@ -33,8 +33,8 @@ impl DeletionHistory {
         self.highest = version.max(self.highest);
     }
 
-    /// Forgets the records above the group's current `version`. Their transactions were rolled back, and they would count as
-    /// recent until the group has caught up with them.
+    /// Forgets the records above the group's current `version`. Their transactions were rolled back, and they
+    /// would count as recent until the group has caught up with them.
     #[inline]
     pub fn roll_back_to(&mut self, version: u64) {
         if self.highest > version {

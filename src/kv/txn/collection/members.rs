@@ -6,9 +6,10 @@
 //!
 //! # Why rows move
 //!
-//! LevelDB keeps a deleted row as a *tombstone* until a compaction, and a scan has to step over it. A set that has had a million
-//! members added and removed, and now holds ten, would take a million steps to list. So once a table has had several times as
-//! many deletions as it has rows, its rows move to a new table, and the tombstones stay behind.
+//! LevelDB keeps a deleted row as a *tombstone* until a compaction, and a scan has to step over it. A set
+//! that has had a million members added and removed, and now holds ten, would take a million steps to list.
+//! So once a table has had several times as many deletions as it has rows, its rows move to a new table, and
+//! the tombstones stay behind.
 //!
 //! Like the incremental rehashing of Redis, the move is spread over the deletions that follow. Rows move in order, so a
 //! *boundary* tells which table a subkey belongs to:
@@ -405,7 +406,8 @@ impl Members {
         }
     }
 
-    /// Counts a row whose subkey and value take `bytes`, and returns the ID of its table, which is created if necessary.
+    /// Counts a row whose subkey and value take `bytes`, and returns the ID of its table, which is created if
+    /// necessary.
     fn count_new_row(&mut self, txn: &mut Txn<'_>, subkey: &[u8], bytes: u64) -> Result<u64, Failure> {
         let space = self.space;
         let slot = self.slot;

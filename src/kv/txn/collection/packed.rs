@@ -1,7 +1,7 @@
 //! The fields that a small hash or set keeps in its header.
 //!
-//! Their encoding is that of a vector of pairs in postcard: the count, and then each name and value after its length. Most
-//! commands need one or two fields, so they are searched and changed in this form.
+//! Their encoding is that of a vector of pairs in postcard: the count, and then each name and value after its
+//! length. Most commands need one or two fields, so they are searched and changed in this form.
 
 use super::{Collection, HeaderEncoding, HeaderState, Layout};
 use crate::encoding::codec::{self, Blob};

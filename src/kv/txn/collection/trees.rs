@@ -93,7 +93,8 @@ impl Txn<'_> {
     }
 
     /// Deletes a page with its overflow rows, and adds its children to `stack`. Returns the number of those rows
-    /// and their chunks, and the size of the elements. A damaged page does not fail this, so that its key can still be deleted.
+    /// and their chunks, and the size of the elements. A damaged page does not fail this, so that its key can
+    /// still be deleted.
     pub(in crate::kv::txn) fn delete_page(
         &mut self,
         tree: TreeId,

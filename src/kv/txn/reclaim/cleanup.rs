@@ -1,5 +1,5 @@
-//! The background work of a group, in bounded steps. Each database has steps of its own, for which it pays: they remove its
-//! expired, evicted, flushed and unreferenced rows, and its idle uploads.
+//! The background work of a group, in bounded steps. Each database has steps of its own, for which it pays:
+//! they remove its expired, evicted, flushed and unreferenced rows, and its idle uploads.
 //!
 //! Only rows of slots that the group serves are removed. An imported row may be stale until the migration ends
 //! (the source may since have removed its TTL), a frozen slot must not change because its outbox is final, and
@@ -16,11 +16,13 @@ use crate::store::keys::{self, RowRange};
 /// An idle group logs its clock this often, in milliseconds, so that a long idle period is not mistaken for an
 /// implausibly long downtime.
 const MAX_UNLOGGED_MS: u64 = 3600 * 1000;
-/// One step deletes garbage in slices, which are this fraction of [`step_rows`](crate::kv::txn::config::Config::step_rows).
+/// One step deletes garbage in slices, which are this fraction of
+/// [`step_rows`](crate::kv::txn::config::Config::step_rows).
 const SLICES_PER_STEP_ROWS: usize = 4;
 const MAX_SLICES: u32 = 16;
 
-/// Executes [`InternalCommand::Cleanup`](crate::kv::types::internal::InternalCommand::Cleanup). Returns whether more remains.
+/// Executes [`InternalCommand::Cleanup`](crate::kv::types::internal::InternalCommand::Cleanup). Returns
+/// whether more remains.
 pub fn clean_group(txn: &mut Txn<'_>) -> Result<bool, Failure> {
     for database in txn.control().databases.keys() {
         txn.prepare_for_eviction(*database);
@@ -63,8 +65,9 @@ pub fn is_due(applied: &Published, cursors: &ExpiryCursors, database: u8, now: u
         || count.has_expiry_times() && cursors.is_due(database, now)
 }
 
-/// Executes [`InternalCommand::CleanDatabase`](crate::kv::types::internal::InternalCommand::CleanDatabase). Returns whether
-/// more remains. Each kind of work makes some progress, even if the others have used up the time.
+/// Executes [`InternalCommand::CleanDatabase`](crate::kv::types::internal::InternalCommand::CleanDatabase).
+/// Returns whether more remains. Each kind of work makes some progress, even if the others have used up the
+/// time.
 pub fn clean_database(txn: &mut Txn<'_>, database: u8) -> Result<bool, Failure> {
     let control = txn.control();
     if control.policy(database).dropping

@@ -3,7 +3,8 @@
 //! This is a variant of CLOCK (Corbató, 1968). A *sweep* passes over the records in key order, lap after lap. A key's
 //! *last use* is its version, or the version counter at its last remembered read. Each lap samples the last uses of the
 //! keys that it keeps, and their first quartile is the *horizon* of the next lap, which evicts the keys that have not
-//! been used since. With `volatile-lru`, the sweep passes over the expiry index instead. `docs/decisions/eviction.md` has the alternatives.
+//! been used since. With `volatile-lru`, the sweep passes over the expiry index instead.
+//! `docs/decisions/eviction.md` has the alternatives.
 
 use super::recent_reads::RecentReads;
 use crate::api::Eviction;

@@ -16,8 +16,8 @@ const PAGE_ROWS: usize = 128;
 /// A step ends once it has added this many bytes to the log entry, as a few dozen long keys do.
 const MAX_STEP_BYTES: u64 = 2 << 20;
 
-/// For each database, a position before which the expiry index has no row of a served slot. A database whose cursor lies in
-/// the future needs no scan, and a scan does not step over the tombstones of earlier ones.
+/// For each database, a position before which the expiry index has no row of a served slot. A database whose
+/// cursor lies in the future needs no scan, and a scan does not step over the tombstones of earlier ones.
 ///
 /// Every replica derives the cursors from the entries that it applies. They are not stored: a database without a cursor
 /// is scanned from its first row.
@@ -69,8 +69,8 @@ impl ExpiryCursors {
 }
 
 impl Txn<'_> {
-    /// Removes expired keys and fields of `database`, until that has used up `allowance` or the step has run for `time_us`.
-    /// Returns whether more may remain.
+    /// Removes expired keys and fields of `database`, until that has used up `allowance` or the step has run
+    /// for `time_us`. Returns whether more may remain.
     pub fn expire_keys(
         &mut self,
         database: u8,

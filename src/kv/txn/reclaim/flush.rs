@@ -1,10 +1,12 @@
 //! Empties databases in one write, and removes their rows later.
 //!
-//! A flush stores a new version as the [`Floor`] of the database. The records at or below it are *dead*: no client sees them,
-//! and their size counts as garbage. Cleanup sweeps them away without events, and then removes the floor.
+//! A flush stores a new version as the [`Floor`] of the database. The records at or below it are *dead*: no
+//! client sees them, and their size counts as garbage. Cleanup sweeps them away without events, and then
+//! removes the floor.
 //!
-//! A floor means nothing beside the versions of another group. So slots are not frozen for a migration while their database
-//! has dead records, and a group imports no slots of a database that has a floor. `docs/decisions/flush.md` has the reasons.
+//! A floor means nothing beside the versions of another group. So slots are not frozen for a migration while
+//! their database has dead records, and a group imports no slots of a database that has a floor.
+//! `docs/decisions/flush.md` has the reasons.
 
 use crate::api::slots::{HASH_SLOT_COUNT, database_slots, slot, split_database};
 use crate::kv::model::entry::{Change, Flush, FlushCause, Instruction};
@@ -30,7 +32,8 @@ struct SweptPage {
 }
 
 impl Txn<'_> {
-    /// Removes the keys that this group owns of `databases`. The caller has checked the locks, and that no slot is frozen.
+    /// Removes the keys that this group owns of `databases`. The caller has checked the locks, and that no
+    /// slot is frozen.
     pub fn flush(&mut self, databases: impl Iterator<Item = u8>, cause: FlushCause) -> Result<(), Failure> {
         let owned = self.database_counts();
         let counts = databases.map(|database| (database, owned.get(database).keys.unsigned_abs()));
@@ -48,7 +51,8 @@ impl Txn<'_> {
             self.raise_floor(*database, version)?;
         }
 
-        // The entry has the flush before all rows of its transaction, where an earlier write would look like a later one.
+        // The entry has the flush before all rows of its transaction, where an earlier write would look like
+        // a later one.
         let written = self.overlay.pending_rows().filter(|row| keys::record_key(row).is_some_and(is_flushed));
         for row in written.map(<[u8]>::to_vec).collect::<Vec<_>>() {
             if let Some((key, stored)) = keys::record_key(&row).zip(self.load(&row)?) {

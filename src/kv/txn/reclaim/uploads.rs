@@ -20,7 +20,8 @@ use std::ops::ControlFlow;
 
 /// How long a client may take to resume an upload, in milliseconds of the group clock.
 pub const RESUMABLE_TTL_MS: u64 = 60 * 60 * 1000;
-/// How long the upload of a request outlives a node that has crashed. The slowest client must fill a chunk in this time.
+/// How long the upload of a request outlives a node that has crashed. The slowest client must fill a chunk in
+/// this time.
 pub const STREAMED_TTL_MS: u64 = 10 * 60 * 1000;
 /// An upload that has been idle for this long gives way to a write that needs its room. An election takes less.
 pub const IDLE_WHEN_FULL_MS: u64 = 5000;
@@ -47,8 +48,8 @@ impl Txn<'_> {
         Ok(uploads)
     }
 
-    /// Takes one step to discard the uploads of `database` that have expired, or have been idle for `max_idle_ms`. Returns
-    /// whether it has discarded any.
+    /// Takes one step to discard the uploads of `database` that have expired, or have been idle for
+    /// `max_idle_ms`. Returns whether it has discarded any.
     pub fn discard_idle_uploads(&mut self, database: u8, max_idle_ms: u64) -> Result<bool, Failure> {
         if self.count_of(database).uploading == 0 {
             return Ok(false);

@@ -3,9 +3,9 @@
 //! A short string is rewritten as a whole. A longer one is converted to a *block string*, so that a write touches
 //! only the blocks that it changes. The key remains a block string until its value is replaced.
 //!
-//! Each block is a [member](crate::kv::txn::collection::members) whose subkey is its number. It has up to `BLOCK_SIZE` bytes, without
-//! trailing zeros. Blocks that contain only zeros are not stored. The header holds the length, the checksum and the
-//! number of set bits of the whole string.
+//! Each block is a [member](crate::kv::txn::collection::members) whose subkey is its number. It has up to
+//! `BLOCK_SIZE` bytes, without trailing zeros. Blocks that contain only zeros are not stored. The header
+//! holds the length, the checksum and the number of set bits of the whole string.
 
 use crate::encoding::codec::Blob;
 use crate::kv::model::{
@@ -51,7 +51,8 @@ pub(crate) fn is_block_string(entry: &KeyEntry<'_>) -> bool {
     entry.meta().is_some_and(|meta| meta.value_type == ValueType::BlockString)
 }
 
-/// Returns the metadata that clients see, in which a block string is an ordinary string, and a hash has no expired fields.
+/// Returns the metadata that clients see, in which a block string is an ordinary string, and a hash has no
+/// expired fields.
 pub(crate) fn visible_meta(txn: &Txn<'_>, entry: &KeyEntry<'_>) -> Result<Option<Meta>, Failure> {
     let mut meta = entry.meta().cloned();
     if is_block_string(entry)
