@@ -53,8 +53,8 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
     }
 }
 
-/// Returns whether `authorization`, which [`login_http`] has accepted, is a `Bearer` token that the node has really checked.
-/// A node without a token file accepts any other text too.
+/// Returns whether `authorization`, which [`login_http`] has accepted, is a `Bearer` token that the node has
+/// really checked. A node without a token file accepts any other text too.
 pub fn is_valid_bearer(node: &Node, caller: &Caller, authorization: Option<&[u8]>) -> bool {
     let is_checked = node.options().tokens.is_some() || caller.own_database().is_some();
     is_checked && authorization.is_some_and(|header| credentials(header, BEARER).is_some())
@@ -87,8 +87,8 @@ pub async fn audited<T>(
     action.await.inspect_err(|error| audit::record(&who, format_args!("{what} failed: {}", error.summary())))
 }
 
-/// Adds to `what` the time that `catstore restore --at` needs to undo the deletion that follows, if there is a continuous
-/// backup.
+/// Adds to `what` the time that `catstore restore --at` needs to undo the deletion that follows, if there is
+/// a continuous backup.
 pub async fn with_restore_point(node: &Node, caller: &Caller, database: Option<u8>, what: String) -> String {
     match node.router.restore_point(caller, database).await {
         Some(time) => {

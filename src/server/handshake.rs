@@ -1,11 +1,12 @@
 //! TLS handshakes, which take turns with the established connections of their network thread.
 //!
-//! A handshake costs as much as hundreds of commands, and thousands of clients connect at once after a deploy. So each step
-//! of a handshake waits in one of two queues, and each queue gets no more time than the established connections need.
+//! A handshake costs as much as hundreds of commands, and thousands of clients connect at once after a
+//! deploy. So each step of a handshake waits in one of two queues, and each queue gets no more time than the
+//! established connections need.
 //!
 //! New clients wait in the first queue. The second queue stays short: it has other nodes, health checks, and handshakes
-//! that only have to be finished. Anyone can claim to be a node here, so within a queue the client addresses take turns, and a
-//! flood delays only the machine that it comes from.
+//! that only have to be finished. Anyone can claim to be a node here, so within a queue the client addresses
+//! take turns, and a flood delays only the machine that it comes from.
 
 use crate::limits::Turn;
 use crate::node::NodeTls;
@@ -73,8 +74,8 @@ pub async fn accept(tls: &NodeTls, tcp: TcpStream, source: IpAddr) -> io::Result
     let urgent = URGENT.with(Rc::clone);
     let first_queue = if is_node { Rc::clone(&urgent) } else { NEW_CLIENTS.with(Rc::clone) };
 
-    // A long queue is full of clients that have given up. Signing their handshakes would delay their next attempts until
-    // those time out too.
+    // A long queue is full of clients that have given up. Signing their handshakes would delay their next
+    // attempts until those time out too.
     let mut turn = first_queue.wait(source).await;
     if is_closed_by_client(&hello.io) {
         return Err(io::ErrorKind::UnexpectedEof.into());

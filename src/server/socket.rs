@@ -18,8 +18,8 @@ use tokio_rustls::server::TlsStream;
 const HEAD_STEP: usize = 1 << 10;
 /// Number of bytes to read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
-/// How long the client of a download may accept nothing. A proxy in front of a reader of 20 kB a second has buffers of several
-/// MB, and keeps its window closed for over a minute at a time.
+/// How long the client of a download may accept nothing. A proxy in front of a reader of 20 kB a second has
+/// buffers of several MB, and keeps its window closed for over a minute at a time.
 const DOWNLOAD_TIMEOUT_MS: u32 = 300_000;
 
 /// A bidirectional byte stream.
@@ -182,8 +182,8 @@ impl ReadAhead {
         self.allow(BODY_STEP);
     }
 
-    /// Gives the client [`DOWNLOAD_TIMEOUT_MS`] to accept output, from now on. The kernel cannot tell a reader that pauses from
-    /// one that has gone.
+    /// Gives the client [`DOWNLOAD_TIMEOUT_MS`] to accept output, from now on. The kernel cannot tell a
+    /// reader that pauses from one that has gone.
     pub fn expect_slow_reader(&self) {
         self.has_download.store(true, Relaxed);
     }

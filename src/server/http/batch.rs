@@ -121,8 +121,8 @@ pub(super) async fn load(mut call: Call<'_>) -> Result<HttpResponse> {
     }
 }
 
-/// Keeps a transaction whose keys and databases the client has chosen away from the groups of other databases. Even a refusal
-/// there would take the time of their applications.
+/// Keeps a transaction whose keys and databases the client has chosen away from the groups of other
+/// databases. Even a refusal there would take the time of their applications.
 fn confine(mut transaction: Transaction, caller: &Caller) -> Result<Transaction> {
     let Some(own) = caller.own_database() else { return Ok(transaction) };
     for slot in transaction.slots() {
@@ -132,8 +132,8 @@ fn confine(mut transaction: Transaction, caller: &Caller) -> Result<Transaction>
     Ok(transaction)
 }
 
-/// Reads a body of up to `limit` bytes and parses it on another thread, because that can take milliseconds. `parse` also
-/// returns the memory that its result takes beyond the size of the body.
+/// Reads a body of up to `limit` bytes and parses it on another thread, because that can take milliseconds.
+/// `parse` also returns the memory that its result takes beyond the size of the body.
 async fn parse_body<T: Send + 'static>(
     call: &mut Call<'_>,
     limit: usize,

@@ -32,8 +32,8 @@ const MAX_SLOW_REQUESTS: usize = 1000;
 /// How long `/session` waits for the numbers of keys.
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Executes a Redis command for a client, in a database. The listener supplies this, because only the Redis adapter knows
-/// the commands.
+/// Executes a Redis command for a client, in a database. The listener supplies this, because only the Redis
+/// adapter knows the commands.
 pub type CommandRunner =
     fn((&Arc<Node>, &Arc<OpenConnection>, &Caller), u8, Vec<Bytes>) -> LocalBoxFuture<'static, Reply>;
 
@@ -75,8 +75,8 @@ pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpRespo
     Ok(respond::json_bytes(json.into_bytes()))
 }
 
-/// Converts a reply to the shape that it has in RESP2, using up `room`. Integers are text, because JavaScript would round
-/// them.
+/// Converts a reply to the shape that it has in RESP2, using up `room`. Integers are text, because JavaScript
+/// would round them.
 fn to_json(reply: Reply, room: &mut usize) -> Value {
     let truncated = || json!({ "truncated": true });
     let flatten = |pairs: Vec<(Reply, Reply)>| pairs.into_iter().map(<[Reply; 2]>::from);

@@ -510,8 +510,8 @@ impl Endpoint {
         matches!(self.operation, Op::Live | Op::Ready | Op::UiFile)
     }
 
-    /// Returns `true` if the endpoint returns the value of one key. With a `Bearer` token, any browser may ask for that, so
-    /// that a site can show stored pictures through a proxy.
+    /// Returns `true` if the endpoint returns the value of one key. With a `Bearer` token, any browser may
+    /// ask for that, so that a site can show stored pictures through a proxy.
     pub fn reads_one_value(&self) -> bool {
         matches!(self.operation, Op::Get | Op::ShorthandGet)
     }

@@ -8,8 +8,9 @@
 //! Checking `Host` defeats DNS rebinding, which would otherwise let a page on another site pass as same-origin.
 //!
 //! A browser never attaches a `Bearer` token by itself, so a valid one lifts two checks; see [`is_from_program`] and
-//! [`Endpoint::reads_one_value`](super::endpoint::Endpoint::reads_one_value). It cannot lift the others, because a proxy may add
-//! the token to every request. `Host` is then all that keeps a rebound page from `GET /clear/0`.
+//! [`Endpoint::reads_one_value`](super::endpoint::Endpoint::reads_one_value). It cannot lift the others,
+//! because a proxy may add the token to every request. `Host` is then all that keeps a rebound page from
+//! `GET /clear/0`.
 
 use super::error;
 use crate::error::{Error, ErrorCode, Result};
@@ -116,8 +117,8 @@ impl Guard {
     }
 }
 
-/// Returns whether no page can have sent this request, under any host name. A browser adds `Origin` to every request with
-/// these methods.
+/// Returns whether no page can have sent this request, under any host name. A browser adds `Origin` to every
+/// request with these methods.
 pub fn is_from_program(method: &Method, headers: &HeaderMap) -> bool {
     matches!(*method, Method::PUT | Method::POST | Method::DELETE) && !headers.contains_key(ORIGIN)
 }

@@ -37,7 +37,8 @@ use std::time::{Duration, Instant};
 const CLUSTER: HeaderName = HeaderName::from_static("catstore-cluster");
 /// `Catstore-Epoch`: the epoch of this node's routes, returned if the request specifies a cluster ID.
 const EPOCH: HeaderName = HeaderName::from_static("catstore-epoch");
-/// `Catstore-Console`: marks a request of the console, for which the browser must not open its own dialog for a password.
+/// `Catstore-Console`: marks a request of the console, for which the browser must not open its own dialog for
+/// a password.
 const CONSOLE: HeaderName = HeaderName::from_static("catstore-console");
 
 /// After a request that takes longer than this, the task yields to the other connections on its thread.
@@ -232,7 +233,8 @@ impl Handler {
         Ok(Authorized { endpoint, rest, caller, is_embeddable: has_bearer && endpoint.reads_one_value() })
     }
 
-    /// Applies the checks of [`Guard`] to a request that has a valid `Bearer` token or not. May lower the role of `caller`.
+    /// Applies the checks of [`Guard`] to a request that has a valid `Bearer` token or not. May lower the
+    /// role of `caller`.
     fn check_origin(
         &self,
         request: &HttpRequest,

@@ -1,7 +1,8 @@
 //! `GET /openapi.json`: generates an OpenAPI 3.1 document from the endpoint table.
 //!
 //! Paths, methods, parameters and roles come from the table that dispatches requests. `openapi.json` adds the
-//! descriptions of parameters and the schemas of bodies. `make qualify SUITES=openapi` checks the result against running nodes.
+//! descriptions of parameters and the schemas of bodies. `make qualify SUITES=openapi` checks the result
+//! against running nodes.
 
 use super::endpoint::{Access, ENDPOINTS, Endpoint, Operation, Shape};
 use super::error::PROBLEM;

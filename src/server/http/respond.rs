@@ -207,8 +207,9 @@ fn last_modified(meta: &Meta) -> String {
     HttpDate::from(SystemTime::UNIX_EPOCH + Duration::from_millis(meta.modified)).to_string()
 }
 
-/// Returns whether `response` has a value that may take long to read, and the node can afford to wait. A value of up to a
-/// chunk stays in memory meanwhile, so such downloads get at most half of the memory for replies.
+/// Returns whether `response` has a value that may take long to read, and the node can afford to wait. A
+/// value of up to a chunk stays in memory meanwhile, so such downloads get at most half of the memory for
+/// replies.
 pub fn may_wait_for_reader(response: &HttpResponse) -> bool {
     let BodySize::Sized(size) = response.body().size() else { return false };
     size > CHUNK_SIZE as u64 || size > UNCHARGED_BYTES as u64 && pools::REPLIES.is_half_free()

@@ -33,8 +33,8 @@ pub struct Parser {
     pub is_large: bool,
     /// The unparsed input. It starts at the beginning of a request.
     pub buffer: BytesMut,
-    /// The bytes that were consumed without becoming arguments: empty requests, and the text of inline commands. The caller
-    /// resets it.
+    /// The bytes that were consumed without becoming arguments: empty requests, and the text of inline
+    /// commands. The caller resets it.
     pub skipped_bytes: usize,
     /// The offset in `buffer` at which parsing resumes.
     position: usize,
@@ -354,10 +354,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoded_requests_round_trip(arguments in proptest::collection::vec(any::<Vec<u8>>(), 1..8), slice in 1usize..9) {
+        fn encoded_requests_round_trip(
+            arguments in proptest::collection::vec(any::<Vec<u8>>(), 1..8),
+            slice in 1usize..9,
+        ) {
             let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
             for argument in &arguments {
-                bytes.extend(format!("${}\r\n", argument.len()).bytes().chain(argument.iter().copied()).chain(*b"\r\n"));
+                bytes.extend(format!("${}\r\n", argument.len()).bytes());
+                bytes.extend(argument);
+                bytes.extend(b"\r\n");
             }
             prop_assert_eq!(parse(&bytes, slice), (vec![arguments], None));
         }

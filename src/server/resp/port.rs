@@ -43,8 +43,8 @@ impl Port {
         Some(address::join(address::host_of(&member.address), number))
     }
 
-    /// Returns the address at which the clients of this port find `member` as their master. If the port is disabled there,
-    /// that is the main port, on which every node is a master.
+    /// Returns the address at which the clients of this port find `member` as their master. If the port is
+    /// disabled there, that is the main port, on which every node is a master.
     pub(super) fn master_address(self, member: &MemberView) -> String {
         self.address_of(member).unwrap_or_else(|| member.address.clone())
     }

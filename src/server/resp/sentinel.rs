@@ -299,7 +299,8 @@ impl Sentinel {
     fn info(&self) -> String {
         let names = self.names.lock().clone();
         let mut text = format!(
-            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n# Sentinel\r\nsentinel_masters:{}\r\n",
+            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n# \
+             Sentinel\r\nsentinel_masters:{}\r\n",
             names.len()
         );
         for (number, name) in names.iter().enumerate() {

@@ -148,8 +148,8 @@ impl Session {
         if !matches!(error.kind(), CommandErrorKind::Unavailable | CommandErrorKind::UnknownOutcome) {
             return false;
         }
-        // This node cannot tell a group that is down from one that only this node cannot reach. A client that has only one
-        // database needs no other group, and so loses nothing if it leaves.
+        // This node cannot tell a group that is down from one that only this node cannot reach. A client that
+        // has only one database needs no other group, and so loses nothing if it leaves.
         let has_one_database = self.caller.as_ref().is_some_and(|caller| caller.own_database().is_some());
         self.node.is_at_fault() || has_one_database && self.node.has_alternatives()
     }
@@ -165,7 +165,8 @@ impl Session {
         Err(io::Error::new(io::ErrorKind::PermissionDenied, "the client's token has changed"))
     }
 
-    /// Returns whether the client has its permit, and neither its token nor the state of the node calls for ending its service.
+    /// Returns whether the client has its permit, and neither its token nor the state of the node calls for
+    /// ending its service.
     pub(super) fn is_undisturbed(&self) -> bool {
         !self.node.is_stopping()
             && !self.node.is_cut_off()

@@ -383,8 +383,9 @@ async fn execute_queued(
 ) -> Result<(ExecReplies, Result<Outcome>)> {
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
     let is_data = |spec: &Spec| matches!(spec.handler, Handler::Data(_) | Handler::Libraries);
-    // Commands such as `SCRIPT LOAD` and `CLIENT KILL` take effect before the commit, and cannot be undone. A change to a
-    // watched key also takes precedence over the error below, so that the client retries as usual.
+    // Commands such as `SCRIPT LOAD` and `CLIENT KILL` take effect before the commit, and cannot be undone. A
+    // change to a watched key also takes precedence over the error below, so that the client retries as
+    // usual.
     if queued.iter().any(|(spec, _)| is_keyspace(spec) || spec.has_subcommands && !is_data(spec))
         && let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction.clone()).await?
     {

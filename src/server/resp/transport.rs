@@ -55,8 +55,8 @@ pub(super) struct Transport {
     pub traffic: usize,
     /// The size of the requests that were parsed but have not been executed yet, in bytes.
     pub pending_request_bytes: usize,
-    /// The most input that [`Transport::read_ahead`] has buffered. Any request that was parsed from that buffer keeps all of it
-    /// in memory, so it stays charged until the caller resets it.
+    /// The most input that [`Transport::read_ahead`] has buffered. Any request that was parsed from that
+    /// buffer keeps all of it in memory, so it stays charged until the caller resets it.
     pub read_ahead_bytes: usize,
     /// The size of the replies that are complete but not encoded yet, in bytes.
     pub pending_reply_bytes: usize,
@@ -274,8 +274,8 @@ impl Transport {
         Ok(())
     }
 
-    /// Writes a reply piece by piece. The next piece is read while the current one is being written, unless it is large.
-    /// As for a chunked value, a failure closes the connection.
+    /// Writes a reply piece by piece. The next piece is read while the current one is being written, unless
+    /// it is large. As for a chunked value, a failure closes the connection.
     async fn write_streamed(&mut self, mut reply: StreamedReply, resp3: bool) -> io::Result<()> {
         let node = Arc::clone(&self.node);
         let tenant = self.tenant;
@@ -340,7 +340,8 @@ impl Transport {
 
     /// Buffers input as it arrives, until there is enough for a pipeline or memory is in demand. Cancel safe.
     ///
-    /// The kernel holds only about 100 KB for a new connection. Without this, each round of consensus would carry that much.
+    /// The kernel holds only about 100 KB for a new connection. Without this, each round of consensus would
+    /// carry that much.
     pub(super) async fn read_ahead(&mut self) {
         while !self.end_of_input
             && self.parser.buffer.len() < READ_AHEAD_BYTES

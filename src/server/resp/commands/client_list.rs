@@ -1,5 +1,5 @@
-//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node of the caller's tenant or own
-//! database, or all of them for an admin.
+//! `CLIENT LIST`, `CLIENT INFO` and `CLIENT KILL`. They cover the connections to this node of the caller's
+//! tenant or own database, or all of them for an admin.
 
 use super::{CommandResult, Handler, Spec, bulk, row};
 use crate::access::Numbering;

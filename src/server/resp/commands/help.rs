@@ -32,7 +32,8 @@ ID
     Return the ID of this connection.
 INFO
     Return information about this connection.
-KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER <name>] [MAXAGE <seconds>] [SKIPME (YES|NO)]
+KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER <name>] [MAXAGE \
+<seconds>] [SKIPME (YES|NO)]
     Close connections to this node.
 LIST [TYPE (NORMAL|PUBSUB) | ID <id> ...]
     Return information about the connections to this node.

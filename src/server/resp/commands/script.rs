@@ -1,8 +1,8 @@
 //! `EVAL`, `EVALSHA`, `SCRIPT`, `FCALL` and `FUNCTION`.
 //!
 //! The node that a client is connected to caches the source of the client's scripts, and sends the source to the
-//! leader once in each pipeline. The leader then runs the script in [`crate::kv`]. A function is called by name, because the
-//! leader has its library.
+//! leader once in each pipeline. The leader then runs the script in [`crate::kv`]. A function is called by
+//! name, because the leader has its library.
 
 use super::{Behavior, CommandResult, Handler, Spec, bulk, data, row};
 use crate::access::Role;

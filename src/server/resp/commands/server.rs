@@ -60,7 +60,8 @@ pub(super) static MEMORY: Spec = session("memory", 2, "loading stale", memory);
 /// Maximum length of a `CONFIG GET` pattern, and maximum number of pattern matching steps per command.
 const MAX_CONFIG_PATTERN_BYTES: usize = 256;
 const MAX_CONFIG_MATCH_STEPS: u64 = 1 << 18;
-const INFO_SECTIONS: &str = "Server Clients Memory Persistence Stats Replication CPU Commandstats Errorstats Latencystats Cluster Keyspace";
+const INFO_SECTIONS: &str = "Server Clients Memory Persistence Stats Replication CPU Commandstats \
+    Errorstats Latencystats Cluster Keyspace";
 /// How long `INFO` waits for key counts. Clients use `INFO` to check a new connection, so it must reply quickly.
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -62,10 +62,14 @@ impl SlowLogSetting {
     pub(super) fn parse(name: &str, value: &[u8]) -> Result<Option<SlowLogSetting>, CommandError> {
         match (name, parse_integer(value)) {
             (THRESHOLD_SETTING, Some(time_us @ -1..)) => Ok(Some(SlowLogSetting::Threshold(time_us as u64))),
-            (MAX_LEN_SETTING, Some(length @ 0..)) => Ok(Some(SlowLogSetting::MaxLen(MAX_ENTRIES.min(length as usize)))),
+            (MAX_LEN_SETTING, Some(length @ 0..)) => {
+                Ok(Some(SlowLogSetting::MaxLen(MAX_ENTRIES.min(length as usize))))
+            }
             (THRESHOLD_SETTING | MAX_LEN_SETTING, _) => Err(format!(
-                "ERR CONFIG SET failed (possibly related to argument '{name}') - argument couldn't be parsed into an integer"
-            ).into()),
+                "ERR CONFIG SET failed (possibly related to argument '{name}') - argument couldn't be \
+                 parsed into an integer"
+            )
+            .into()),
             _ => Ok(None),
         }
     }
@@ -159,7 +163,8 @@ fn totals_of_own_databases(session: &Session) -> String {
     let rate: u64 = own.iter().filter_map(|database| rates.get(&database)).sum();
     let Lookups { hits, misses } = lookups;
     format!(
-        "total_commands_processed:{commands} instantaneous_ops_per_sec:{rate} keyspace_hits:{hits} keyspace_misses:{misses}"
+        "total_commands_processed:{commands} instantaneous_ops_per_sec:{rate} keyspace_hits:{hits} \
+         keyspace_misses:{misses}"
     )
 }
 

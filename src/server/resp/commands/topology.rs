@@ -1,8 +1,8 @@
 //! The topology that a client sees in `INFO`, `HELLO` and `ROLE`.
 //!
-//! Every node serves every command, but clients expect one of the topologies that Redis has. The [`Port`] decides which.
-//! The one exception is a client that takes turns between several masters: one of the nodes that it connects to is its
-//! master, and the others are read-only replicas (`node/affinity.rs`).
+//! Every node serves every command, but clients expect one of the topologies that Redis has. The [`Port`]
+//! decides which. The one exception is a client that takes turns between several masters: one of the nodes
+//! that it connects to is its master, and the others are read-only replicas (`node/affinity.rs`).
 
 use super::{Behavior, CommandResult, Spec, bulk, session, wait};
 use crate::api::RaftRole;
@@ -18,8 +18,8 @@ pub(super) const COMMANDS: &[Spec] = &[
     session("waitaof", 4, "noscript", wait::reply_at_once).with(&[Behavior::AwaitsReplicas]),
 ];
 
-/// Returns whether the client must not write to this node. It would send the writes that it had queued while the node was
-/// down, after later ones have gone to its new master.
+/// Returns whether the client must not write to this node. It would send the writes that it had queued while
+/// the node was down, after later ones have gone to its new master.
 pub(super) fn is_read_only(session: &Session) -> bool {
     matches!(session.replication, Replication::ReplicaOf(_))
 }
@@ -110,7 +110,8 @@ pub(super) fn offset(session: &Session) -> i64 {
 
 fn role(session: &mut Session, _: &Args<'_>) -> CommandResult {
     let offset = offset(session);
-    // A client uses `ROLE` only to confirm what Sentinel has said, and would start again if a follower had answered first.
+    // A client uses `ROLE` only to confirm what Sentinel has said, and would start again if a follower had
+    // answered first.
     let standing = if is_read_only(session) && session.port == Port::SentinelData {
         Standing::by_leader(session)
     } else {

@@ -120,7 +120,8 @@ pub(super) fn override_next(session: &mut Session, args: &Args<'_>) -> CommandRe
             return Ok(Reply::Ok);
         }
         (None, _) => {
-            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled"
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT \
+             mode enabled"
         }
         (_, "YES") => "ERR CLIENT CACHING YES is only valid when tracking is enabled in OPTIN mode.",
         (_, "NO") => "ERR CLIENT CACHING NO is only valid when tracking is enabled in OPTOUT mode.",

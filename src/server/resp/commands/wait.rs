@@ -1,5 +1,5 @@
-//! `WAIT replicas timeout` and `WAITAOF local replicas timeout`. A follower syncs a write before it confirms it, so both
-//! count the same followers.
+//! `WAIT replicas timeout` and `WAITAOF local replicas timeout`. A follower syncs a write before it confirms
+//! it, so both count the same followers.
 
 use super::CommandResult;
 use crate::api::GroupView;

@@ -168,7 +168,8 @@ fn size_of_request(arguments: &[Bytes]) -> usize {
 /// Waits for `execution`. Returns `None` if that is slow and the client disconnects. It has then given up and may
 /// retry, so a write that is still queued must not be executed.
 ///
-/// With the session of a `streaming` client, the earlier replies are sent meanwhile, and the next requests are buffered.
+/// With the session of a `streaming` client, the earlier replies are sent meanwhile, and the next requests
+/// are buffered.
 async fn unless_abandoned<F: Future>(
     execution: F,
     transport: &mut Transport,
@@ -235,7 +236,8 @@ impl Client {
             let inbox = self.accepts_pushes().then_some(&*self.listing.inbox);
             tokio::select! {
                 biased;
-                // This comes first, because a client may always have input. Requests that have arrived are still answered.
+                // This comes first, because a client may always have input. Requests that have arrived are
+                // still answered.
                 _ = async { stop.as_mut().await.is_ok() } => {
                     self.transport.parser.buffer.reserve(UNCHARGED_BYTES);
                     self.transport.read_now();
@@ -346,8 +348,8 @@ impl Client {
 
     /// Delivers pending messages, and executes all complete requests in the input buffer.
     ///
-    /// Most requests are not executed one by one. They are collected in the *pipeline*, which is executed when it is full or
-    /// when no more input has arrived, so that its writes share one commit.
+    /// Most requests are not executed one by one. They are collected in the *pipeline*, which is executed
+    /// when it is full or when no more input has arrived, so that its writes share one commit.
     async fn process_input(&mut self) -> io::Result<()> {
         if self.session.node.is_cut_off() {
             return Err(self.transport.hang_up());
@@ -402,8 +404,8 @@ impl Client {
         Ok(())
     }
 
-    /// Adds a request to the pipeline, or answers it. Leaves `arguments` empty. `is_first` says whether it is the first request
-    /// of this input.
+    /// Adds a request to the pipeline, or answers it. Leaves `arguments` empty. `is_first` says whether it is
+    /// the first request of this input.
     async fn process_request(&mut self, arguments: &mut Arguments, is_first: bool) -> io::Result<()> {
         if pause::may_be_active() {
             Box::pin(self.wait_while_paused(arguments)).await?;
@@ -455,7 +457,8 @@ impl Client {
         Ok(())
     }
 
-    /// Ends `CLIENT REPLY SKIP` and `CLIENT CACHING` after the command that they applied to. A transaction counts as one command.
+    /// Ends `CLIENT REPLY SKIP` and `CLIENT CACHING` after the command that they applied to. A transaction
+    /// counts as one command.
     #[inline]
     fn end_settings_for_one_command(&mut self, overrode_caching: bool) {
         if overrode_caching && !self.transaction.is_open() {
@@ -468,8 +471,8 @@ impl Client {
         }
     }
 
-    /// Reads more requests into the pipeline if they have arrived, and otherwise executes it. `processed` is the number of
-    /// requests since the input began, some of which may have been answered.
+    /// Reads more requests into the pipeline if they have arrived, and otherwise executes it. `processed` is
+    /// the number of requests since the input began, some of which may have been answered.
     async fn read_on_or_execute(&mut self, processed: u64) -> io::Result<()> {
         let has_answered = processed > self.journal.unrecorded() as u64;
         let may_read = self.transport.has_input_now().await && self.may_read_on(has_answered);
@@ -482,8 +485,8 @@ impl Client {
         Ok(())
     }
 
-    /// Makes input that was no request count toward the limits. It shares buffers with the arguments of the pipeline, which keep
-    /// it in memory.
+    /// Makes input that was no request count toward the limits. It shares buffers with the arguments of the
+    /// pipeline, which keep it in memory.
     async fn account_for_skipped_input(&mut self) {
         let bytes = std::mem::take(&mut self.transport.parser.skipped_bytes);
         if !self.pipeline.is_empty() {
@@ -505,8 +508,8 @@ impl Client {
         !self.pipeline.is_full(bytes) && self.session.is_undisturbed() && self.transport.charge_input()
     }
 
-    /// Returns whether the connection gets pushes or is offloaded. Pushes are delivered, and the thread is changed, only between
-    /// two calls of [`Client::process_input`].
+    /// Returns whether the connection gets pushes or is offloaded. Pushes are delivered, and the thread is
+    /// changed, only between two calls of [`Client::process_input`].
     fn must_return_soon(&self) -> bool {
         let has_pushes =
             self.subscriber.is_some() || self.tracking.is_some() || self.listing.inbox.is_pending();

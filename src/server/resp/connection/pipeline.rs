@@ -3,8 +3,8 @@
 //! Commands on keys, `MULTI` blocks and `PUBLISH` all join the pipeline, so they share a commit. The transactions go to
 //! the router as one sequence. A message is sent once the transactions before it have completed.
 //!
-//! At the leader, the transactions that have been collected become a *batch* that is [in flight](InFlight), and the pipeline
-//! goes on collecting while that batch commits. Its replies are still written in order.
+//! At the leader, the transactions that have been collected become a *batch* that is [in flight](InFlight),
+//! and the pipeline goes on collecting while that batch commits. Its replies are still written in order.
 
 use super::tracking::ActiveTracking;
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
@@ -28,7 +28,8 @@ use std::pin::{Pin, pin};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-/// A pipeline is executed once its size or its number of requests reaches these limits. They include the batches in flight.
+/// A pipeline is executed once its size or its number of requests reaches these limits. They include the
+/// batches in flight.
 const MAX_BYTES: usize = 1 << 20;
 const MAX_REQUESTS: usize = 1024;
 /// The number of requests for which an idle connection keeps room.
@@ -134,7 +135,8 @@ impl Pipeline {
 }
 
 impl Client {
-    /// Executes the pipeline, and writes the replies as they arrive if `send_replies` is set. Nothing is in flight afterwards.
+    /// Executes the pipeline, and writes the replies as they arrive if `send_replies` is set. Nothing is in
+    /// flight afterwards.
     pub(super) async fn execute_pipeline(&mut self, send_replies: bool) -> io::Result<()> {
         if self.pipeline.is_empty() {
             return Ok(());
@@ -146,8 +148,9 @@ impl Client {
         Ok(())
     }
 
-    /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be submitted, or if
-    /// reads have waited for the last batch. `has_answered` is that of [`Client::may_read_on`].
+    /// Like [`Client::execute_pipeline`], but returns early if more input has arrived, and its batch could be
+    /// submitted, or if reads have waited for the last batch. `has_answered` is that of
+    /// [`Client::may_read_on`].
     pub(super) async fn execute_pipeline_until_input(&mut self, mut has_answered: bool) -> io::Result<()> {
         // Reads wait for the batches in flight. If a write arrives meanwhile, they all become the next batch.
         if self.in_flight.is_empty() || !self.pipeline.transactions.iter().all(Transaction::is_read_only) {
@@ -158,7 +161,8 @@ impl Client {
         }
         let mut has_input = false;
         while let Some(&SubmittedBatch { started, .. }) = self.pipeline.batches.first() {
-            // Most clients send nothing until they have their replies. Input that was read ahead is still there after a batch.
+            // Most clients send nothing until they have their replies. Input that was read ahead is still
+            // there after a batch.
             if !has_input {
                 let response = pin!(self.in_flight.wait(false));
                 has_input =
@@ -182,8 +186,8 @@ impl Client {
         Ok(())
     }
 
-    /// Submits the transactions that have been collected as a batch. If they must run alone instead, this answers the batches
-    /// in flight, and then executes them.
+    /// Submits the transactions that have been collected as a batch. If they must run alone instead, this
+    /// answers the batches in flight, and then executes them.
     async fn submit_or_execute(&mut self, send_replies: bool) -> io::Result<()> {
         // Messages are sent in the order of the replies, and so are invalidations and redirects.
         let may_overlap = !self.pipeline.has_messages
@@ -338,7 +342,8 @@ impl Replier<'_> {
         self.answer(results.unwrap_or_default(), &cost, started).await
     }
 
-    /// Waits for `execution`, which began at `started`, and reads the next requests meanwhile. Fails if the client has gone.
+    /// Waits for `execution`, which began at `started`, and reads the next requests meanwhile. Fails if the
+    /// client has gone.
     async fn wait_for<F: Future>(&mut self, execution: F, started: Instant) -> io::Result<F::Output> {
         let streaming = self.may_stream.then_some(self.session);
         let output = unless_abandoned(execution, self.transport, started, streaming).await;

@@ -24,7 +24,8 @@ pub(super) async fn next_delivery(subscriber: Option<&Subscriber>) {
     }
 }
 
-/// Returns whether `message` is a notification that the client must not get. A cluster client subscribes on every shard.
+/// Returns whether `message` is a notification that the client must not get. A cluster client subscribes on
+/// every shard.
 fn is_outside_shard(session: &Session, message: &Message) -> bool {
     let (Port::Cluster, Some(group)) = (session.port, message.group) else { return false };
     let is_covered = session.node.group() == Some(group)

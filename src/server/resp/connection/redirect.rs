@@ -1,7 +1,8 @@
 //! Decides which requests on the cluster port get `MOVED` or `CROSSSLOT`. The router serves or forwards the others.
 //!
-//! A client sends a redirected command again later, so no command that it has pipelined behind it may be executed in the
-//! same slot. All requests of a *burst*, which lasts until the input is used up, are therefore decided by one map.
+//! A client sends a redirected command again later, so no command that it has pipelined behind it may be
+//! executed in the same slot. All requests of a *burst*, which lasts until the input is used up, are
+//! therefore decided by one map.
 //!
 //! A command or a transaction has one slot, as in Redis Cluster. Several would work while there is one group, and would
 //! mark database 0 as whole, so that it never spread.
@@ -15,7 +16,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a burst that has had a redirect keeps its map. A client whose input never ends must get a new one at some point.
+/// How long a burst that has had a redirect keeps its map. A client whose input never ends must get a new one
+/// at some point.
 const MAX_HOLD: Duration = Duration::from_secs(30);
 
 /// Requests that a client may have sent without waiting for a reply.
