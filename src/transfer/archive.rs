@@ -406,7 +406,8 @@ fn library_owner(path: &[u8]) -> Option<LibraryOwner> {
     (database < DATABASE_COUNT).then_some(LibraryOwner::Database(database))
 }
 
-/// Calls `visit` for each entry of a key, and `visit_libraries` for each verified dump of libraries. Returns the verified index.
+/// Calls `visit` for each entry of a key, and `visit_libraries` for each verified dump of libraries. Returns
+/// the verified index.
 ///
 /// `visit` must read the value to the end and call [`EntryReader::verify`] before using it.
 ///

@@ -131,8 +131,8 @@ fn key_info(entry: &ArchiveEntry, key_type: KeyType) -> KeyInfo {
     }
 }
 
-/// Passes the value of an entry to `visit` in at least one fragment, and verifies it. The fragments of a string come before
-/// its verification.
+/// Passes the value of an entry to `visit` in at least one fragment, and verifies it. The fragments of a
+/// string come before its verification.
 fn read_fragments(
     entry: &ArchiveEntry,
     value: &mut EntryReader<'_>,

@@ -147,7 +147,8 @@ impl ThrottledFile {
             return Ok(());
         }
         Err(io::Error::other(format!(
-            "it shares its volume with a worker, and the remaining {} are left to the database; write it to another volume",
+            "it shares its volume with a worker, and the remaining {} are left to the database; write it to \
+             another volume",
             text::format_bytes(free)
         )))
     }
@@ -372,7 +373,8 @@ impl Backup<'_> {
     }
 }
 
-/// Writes the libraries and, `with_keys`, the keys of the `selected` slots to `out`, without holding a group back in a spool.
+/// Writes the libraries and, `with_keys`, the keys of the `selected` slots to `out`, without holding a group
+/// back in a spool.
 ///
 /// # Errors
 ///
@@ -416,7 +418,8 @@ pub fn stream(
     format.finish(out).and_then(|()| out.flush()).map_err(write_error)
 }
 
-/// Runs `work`, and keeps `snapshot` from expiring meanwhile. A pipe or a bucket can block for longer than its lifetime.
+/// Runs `work`, and keeps `snapshot` from expiring meanwhile. A pipe or a bucket can block for longer than
+/// its lifetime.
 pub(super) fn while_held<T>(client: &Client, snapshot: &BackupView, work: impl FnOnce() -> T) -> T {
     std::thread::scope(|scope| {
         let (_is_working, has_ended) = mpsc::channel::<()>();
@@ -445,8 +448,8 @@ fn take_snapshot(source: &dyn Snapshots, missing: &SlotSet) -> Result<(u32, Back
     })
 }
 
-/// Passes the keys of `snapshot` that are in the `missing` slots and have `prefix` to `write`, which takes the arguments of
-/// [`Format::write`]. Returns the slots that were read.
+/// Passes the keys of `snapshot` that are in the `missing` slots and have `prefix` to `write`, which takes
+/// the arguments of [`Format::write`]. Returns the slots that were read.
 fn read_group(
     source: &dyn Snapshots,
     snapshot: &BackupView,
@@ -475,8 +478,8 @@ fn read_group(
     Ok(slots)
 }
 
-/// Like [`read_group`], for the libraries that can run in the `selected` slots. Several groups may have a catalog, so it is
-/// read together with the first such slot.
+/// Like [`read_group`], for the libraries that can run in the `selected` slots. Several groups may have a
+/// catalog, so it is read together with the first such slot.
 fn read_catalogs(
     source: &dyn Snapshots,
     snapshot: &BackupView,

@@ -1,7 +1,7 @@
 //! Reads the state of keys and elements in a live cluster, and writes them on the condition that they still have it.
 //!
-//! Keys are in their stored form, and may belong to any groups. Times are Unix milliseconds on the cluster's clock. Results are
-//! in the order of the inputs.
+//! Keys are in their stored form, and may belong to any groups. Times are Unix milliseconds on the cluster's
+//! clock. Results are in the order of the inputs.
 
 use super::loader::{self, ELEMENT_WEIGHT, Incoming, LOAD_WEIGHT, Loader, Omission, encode};
 use crate::api::slots::slot;
@@ -88,8 +88,8 @@ fn ask(client: &Client, questions: Vec<(&[u8], Question)>) -> Result<Vec<Option<
     Ok(answers)
 }
 
-/// Divides `inputs` by group, and adds the index of each. Within a group they are sorted by slot, so that halving soon separates
-/// those that have moved. The inputs for one key keep their order.
+/// Divides `inputs` by group, and adds the index of each. Within a group they are sorted by slot, so that
+/// halving soon separates those that have moved. The inputs for one key keep their order.
 fn by_group<T>(client: &Client, inputs: Vec<T>, slot_of: impl Fn(&T) -> u16) -> Vec<Vec<(usize, T)>> {
     let mut inputs: Vec<(usize, T)> = inputs.into_iter().enumerate().collect();
     inputs.sort_by_cached_key(|(_, input)| slot_of(input));

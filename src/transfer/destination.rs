@@ -49,7 +49,8 @@ pub fn check_limit(number: u8, bytes: u64, target: &SavedDatabases) -> Option<St
     let consequence =
         if settings.policy.evict.is_on() { "evict keys" } else { "reject the writes of applications" };
     Some(format!(
-        "database {label} may grow to {}, above its limit of {}, and then {consequence}; raise it with `catstore database \
+        "database {label} may grow to {}, above its limit of {}, and then {consequence}; raise it with \
+         `catstore database \
          set {label} --max-size BYTES`",
         format_bytes(bytes),
         format_bytes(limit)

@@ -2,15 +2,16 @@
 //!
 //! # Why versions are raised
 //!
-//! A client may hold the `ETag` 500 of a key from before the disaster. If the restored cluster counted from 1 again, another
-//! value could get the version 500, and the client's `If-Match` would pass. So a restore continues at least
-//! [`SKIPPED_VERSIONS`] above every version in its backup.
+//! A client may hold the `ETag` 500 of a key from before the disaster. If the restored cluster counted from 1
+//! again, another value could get the version 500, and the client's `If-Match` would pass. So a restore
+//! continues at least [`SKIPPED_VERSIONS`] above every version in its backup.
 //!
 //! # How versions fence a restore that has hung
 //!
 //! Suppose that restore A hangs, the operator starts restore B, and A wakes up. A must not write into the result of B.
-//! Each [`Attempt`] therefore has a *fence*, which is `SKIPPED_VERSIONS` above the version at which it began, and a group refuses
-//! its writes once the group's version has reached that fence. B has raised every group by at least as much, so A fails.
+//! Each [`Attempt`] therefore has a *fence*, which is `SKIPPED_VERSIONS` above the version at which it began,
+//! and a group refuses its writes once the group's version has reached that fence. B has raised every group
+//! by at least as much, so A fails.
 
 use super::loader::encode;
 use super::lock::persist;
@@ -49,15 +50,15 @@ pub fn highest_version(client: &Client, slots: &SlotSet) -> Result<u64> {
     Ok(groups.iter().map(|group| group.version).max().unwrap_or(0))
 }
 
-/// Makes the owners of `slots` continue far above the `highest` version in a backup, because clients may also have seen the
-/// versions of writes that it lacks.
+/// Makes the owners of `slots` continue far above the `highest` version in a backup, because clients may also
+/// have seen the versions of writes that it lacks.
 pub fn continue_above(client: &Client, slots: &SlotSet, highest: u64) -> Result<()> {
     let version = far_above(plausible(highest))?;
     raise(client, slots, version)
 }
 
-/// Returns the version at which a restore continues. It is random, so that two restores of one backup do not give the same
-/// `ETag` to different values.
+/// Returns the version at which a restore continues. It is random, so that two restores of one backup do not
+/// give the same `ETag` to different values.
 fn far_above(version: u64) -> Result<u64> {
     Ok(version + SKIPPED_VERSIONS + random_u64()? % SKIPPED_VERSIONS)
 }
@@ -93,8 +94,8 @@ impl Attempt {
         Ok(Attempt { fence: version + SKIPPED_VERSIONS })
     }
 
-    /// Deletes all keys, and waits until their rows are gone, so that their space can be reclaimed while the next ones are
-    /// loaded. This also waits for a migration that is under way.
+    /// Deletes all keys, and waits until their rows are gone, so that their space can be reclaimed while the
+    /// next ones are loaded. This also waits for a migration that is under way.
     pub fn clear(self, client: &Client) -> Result<()> {
         let command = |slot| RestoreCommand::Clear { slot, fence: self.fence };
         persist(|| settle(client, &SlotSet::all(), |group| group.keys == 0, command))?;
@@ -140,8 +141,9 @@ impl Attempt {
     }
 }
 
-/// Sends `command` to the owners of `slots` until each `is_settled`. One round is not enough, because slots may migrate from a
-/// group that has not had the command to one that has. `command` gets a slot of the group, by which it is routed.
+/// Sends `command` to the owners of `slots` until each `is_settled`. One round is not enough, because slots
+/// may migrate from a group that has not had the command to one that has. `command` gets a slot of the group,
+/// by which it is routed.
 fn settle(
     client: &Client,
     slots: &SlotSet,

@@ -8,8 +8,8 @@ use crate::kv::dump::load::LoadStep;
 use crate::kv::libraries::{Catalog, LibraryOwner, decode};
 use crate::kv::types::function::{Edit, Update};
 
-/// Returns the owner whose libraries correspond to those of a Redis server, if that server corresponds to `database`, or to
-/// the whole cluster.
+/// Returns the owner whose libraries correspond to those of a Redis server, if that server corresponds to
+/// `database`, or to the whole cluster.
 ///
 /// # Errors
 ///
@@ -49,8 +49,8 @@ pub(super) fn describe_callers(owner: LibraryOwner) -> String {
     }
 }
 
-/// Applies `edit` to the libraries of `owner`. This is safe to repeat. Returns the reason if the cluster rejects it. See
-/// [`Update::import`].
+/// Applies `edit` to the libraries of `owner`. This is safe to repeat. Returns the reason if the cluster
+/// rejects it. See [`Update::import`].
 ///
 /// # Errors
 ///

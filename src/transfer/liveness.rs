@@ -4,8 +4,8 @@ use crate::api::Item;
 use crate::kv::dump::Fragment;
 use crate::kv::types::items::Element;
 
-/// Follows the fragments of one value. It has expired if its TTL has passed, or the TTLs of all its fields. Writing it would
-/// only delete the key that has its name now.
+/// Follows the fragments of one value. It has expired if its TTL has passed, or the TTLs of all its fields.
+/// Writing it would only delete the key that has its name now.
 #[derive(Debug)]
 pub(super) struct Liveness {
     now_ms: u64,

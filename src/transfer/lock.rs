@@ -112,8 +112,8 @@ impl<'a> HeldLock<'a> {
         LoadStep::Lock(LockCommand { databases: self.lock.databases, action })
     }
 
-    /// Executes the encoded `steps` exactly once, together with a change of the progress to `next`. If they `are_divisible`,
-    /// they fail early with [`ErrorCode::RequestTooLarge`] rather than hold up other writes.
+    /// Executes the encoded `steps` exactly once, together with a change of the progress to `next`. If they
+    /// `are_divisible`, they fail early with [`ErrorCode::RequestTooLarge`] rather than hold up other writes.
     pub fn advance(&mut self, steps: &[u8], next: Blob, are_divisible: bool) -> Result<()> {
         let advanced = LockClaim { id: self.lock.claim.id, progress: next.clone() };
         let claim = self.lock.claim.clone();

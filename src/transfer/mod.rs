@@ -1,7 +1,8 @@
-//! Moves data into and out of a cluster. This code runs in the CLI, and a node also exports with it for `redis-cli --rdb`.
+//! Moves data into and out of a cluster. This code runs in the CLI, and a node also exports with it for
+//! `redis-cli --rdb`.
 //!
-//! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by [`crate::kv::dump::Fragment`]s, between
-//! these sources and sinks:
+//! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by
+//! [`crate::kv::dump::Fragment`]s, between these sources and sinks:
 //!
 //! | Command | Source | Sink |
 //! |---|---|---|

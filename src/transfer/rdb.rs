@@ -69,8 +69,8 @@ pub struct Selection<'a> {
 }
 
 impl Selection<'_> {
-    /// Applies a change of the source's libraries to those that its applications will call. Returns the reason if the cluster
-    /// rejects it.
+    /// Applies a change of the source's libraries to those that its applications will call. Returns the
+    /// reason if the cluster rejects it.
     pub(super) fn edit_libraries(&self, client: &Client, edit: Edit) -> Result<Option<String>> {
         libraries::apply(client, self.library_owner(client)?, edit, self.import)
     }
@@ -79,8 +79,8 @@ impl Selection<'_> {
         libraries::owner_for(client, self.into.or(self.database))
     }
 
-    /// Returns whether a snapshot may replace the libraries of `owner`. An import under a lock starts from nothing, as it does
-    /// for keys. One of a single database must not change the code of other applications.
+    /// Returns whether a snapshot may replace the libraries of `owner`. An import under a lock starts from
+    /// nothing, as it does for keys. One of a single database must not change the code of other applications.
     fn replaces_libraries(&self, owner: LibraryOwner) -> bool {
         let is_chosen = self.into.map(LibraryOwner::Database) == Some(owner);
         !self.keeps_libraries && self.import.is_none() && (self.database.is_none() || is_chosen)
@@ -92,8 +92,8 @@ impl Selection<'_> {
             .map_or(self.numbering.databases(), |database| Databases::only(self.into.unwrap_or(database)))
     }
 
-    /// Returns the database that the keys of the source's `number` are stored in, or why they cannot be stored. Returns `None`
-    /// if they are not selected.
+    /// Returns the database that the keys of the source's `number` are stored in, or why they cannot be
+    /// stored. Returns `None` if they are not selected.
     pub fn target(&self, number: u64) -> Option<Result<u8, String>> {
         self.database.is_none_or(|only| number == u64::from(only)).then(|| self.check_target(number))
     }
@@ -149,8 +149,8 @@ impl Imported {
     }
 }
 
-/// Reads a file, and passes its keys to the `loader` or the `finder`, if any. Calls `report` with a sentence for everything
-/// that cannot be imported, and `proceed` before each key.
+/// Reads a file, and passes its keys to the `loader` or the `finder`, if any. Calls `report` with a sentence
+/// for everything that cannot be imported, and `proceed` before each key.
 ///
 /// # Errors
 ///
@@ -278,8 +278,8 @@ fn describe(database: u64, name: &[u8]) -> String {
     format!("\"{}\" in database {database}", text::excerpt(name))
 }
 
-/// Passes the value that follows `header` to the loader. Returns the stored key and the bytes of the value, or `None` if it
-/// has expired or cannot be stored.
+/// Passes the value that follows `header` to the loader. Returns the stored key and the bytes of the value,
+/// or `None` if it has expired or cannot be stored.
 fn copy_value(
     file: &mut FileReader<impl Read>,
     header: &KeyHeader,
@@ -365,7 +365,8 @@ pub struct RdbFile<S> {
 }
 
 impl<S: Spool> RdbFile<S> {
-    /// Creates the format of a file with the databases and the numbers of `numbering`. `spool` holds one stream at a time.
+    /// Creates the format of a file with the databases and the numbers of `numbering`. `spool` holds one
+    /// stream at a time.
     pub fn new(
         dialect: Dialect,
         numbering: Numbering,
@@ -454,7 +455,8 @@ impl<S: Spool> Format for RdbFile<S> {
                 continue;
             }
             (self.warn)(&format!(
-                "the export lacks the libraries of functions for {}, which can download them with `redis-cli --functions-rdb FILE`",
+                "the export lacks the libraries of functions for {}, which can download them with \
+                 `redis-cli --functions-rdb FILE`",
                 libraries::describe_callers(owner)
             ));
         }

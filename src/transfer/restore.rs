@@ -1,4 +1,5 @@
-//! Passes the keys of a backup from its [`BackupReader`] to a [`Sink`], which counts them, looks for them in a cluster, or writes them.
+//! Passes the keys of a backup from its [`BackupReader`] to a [`Sink`], which counts them, looks for them in
+//! a cluster, or writes them.
 
 use super::archive::ArchiveIndex;
 use super::destination::Contents;
@@ -99,8 +100,8 @@ impl RestoreOptions<'_> {
             && self.into.is_empty()
     }
 
-    /// Returns the database that a selected `database` is restored as. A sub-database that has yet to be created counts as
-    /// its parent.
+    /// Returns the database that a selected `database` is restored as. A sub-database that has yet to be
+    /// created counts as its parent.
     pub fn target(&self, database: u8) -> u8 {
         let Some(into) = self.into_databases else { return database };
         into.database(self.numbering.shown(database)).or(into.database(0)).unwrap_or(database)

@@ -8,8 +8,8 @@ use std::io::{self, Read as _, Seek as _};
 /// The space that is left to a worker on the same volume, in addition to the worker's reserve.
 pub(super) const FREE_MARGIN: u64 = 64 << 20;
 
-/// Returns the largest `--reserve`, in bytes, of the workers on the volume of `file`. It is 0 if there are none. Returns
-/// `None` if no master can tell.
+/// Returns the largest `--reserve`, in bytes, of the workers on the volume of `file`. It is 0 if there are
+/// none. Returns `None` if no master can tell.
 pub(super) fn reserve_of_workers(client: &Client, file: &Metadata) -> Option<u64> {
     let volume = Some(volume_id(file));
     let statuses = client.master_statuses(&client.cached_view().masters);

@@ -293,8 +293,8 @@ impl<'a> Loader<'a> {
         let _ = value.staging.map(|staging| self.client.database(0)?.delete(staging));
     }
 
-    /// Deletes the staging keys of `key`, including those that a killed process has left. Errors are ignored, because those keys
-    /// will expire anyway.
+    /// Deletes the staging keys of `key`, including those that a killed process has left. Errors are ignored,
+    /// because those keys will expire anyway.
     pub(super) fn remove_staging_keys(&self, key: &[u8]) {
         let prefix = staging_prefix(key);
         let (database, prefix) = split_database(&prefix);
@@ -461,8 +461,8 @@ impl Sender {
         self.client.load_patiently(key, load).map(drop)
     }
 
-    /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that follow under a
-    /// lock have absolute times, and may need a key that has expired.
+    /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that
+    /// follow under a lock have absolute times, and may need a key that has expired.
     fn expiry(&self, expires_at_ms: u64) -> Expiry {
         match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
             Ok(ttl @ ..=MAX_TTL_MS) if !self.is_under_lock => Expiry::In(ttl),

@@ -1,8 +1,9 @@
 //! Sends small keys in the background, while the next ones are being read.
 //!
-//! The keys that arrive in the meantime form the next *window*, so windows grow only if the cluster is slower than the source.
-//! A window is sorted by slot, because a transaction rewrites the key count of each slot that it touches. It is then divided
-//! into *stripes*, whose loads are sent concurrently. The values of one key are in one stripe, and keep their order.
+//! The keys that arrive in the meantime form the next *window*, so windows grow only if the cluster is slower
+//! than the source. A window is sorted by slot, because a transaction rewrites the key count of each slot
+//! that it touches. It is then divided into *stripes*, whose loads are sent concurrently. The values of one
+//! key are in one stripe, and keep their order.
 
 use super::{ELEMENT_WEIGHT, LOAD_WEIGHT, Omission, Rejection, Sender, encode, omission, probe};
 use crate::api::slots::slot;
@@ -17,7 +18,8 @@ use std::thread::{self, JoinHandle};
 
 /// The memory at which a window is full.
 const WINDOW_BYTES: usize = 16 << 20;
-/// A leader can parse one load, evaluate another, and wait for its log with a third. More would only delay other clients.
+/// A leader can parse one load, evaluate another, and wait for its log with a third. More would only delay
+/// other clients.
 const MAX_STRIPES: usize = 3;
 
 /// A complete key that shares its load with others. The ranges refer to [`Window::bytes`].
@@ -127,7 +129,8 @@ pub(super) struct Tally {
     pub error: Option<Error>,
 }
 
-/// A window that is being sent. Dropping it waits for the loads in flight, so that none of them is sent after a later write.
+/// A window that is being sent. Dropping it waits for the loads in flight, so that none of them is sent after
+/// a later write.
 pub(super) struct Delivery {
     thread: Option<JoinHandle<Tally>>,
     is_stopped: Arc<AtomicBool>,

@@ -1,8 +1,8 @@
 //! Applies a snapshot and the commands after it to locked databases.
 //!
-//! Each batch of commands is one transaction, which also compares and sets the [`Progress`] in the lock. A restart of either
-//! side therefore applies nothing twice. A batch ends within a `MULTI` only at a flush or a change of libraries, or if
-//! it would be too large.
+//! Each batch of commands is one transaction, which also compares and sets the [`Progress`] in the lock. A
+//! restart of either side therefore applies nothing twice. A batch ends within a `MULTI` only at a flush or a
+//! change of libraries, or if it would be too large.
 
 use super::{Import, conditions};
 use crate::access::Databases;
@@ -244,8 +244,8 @@ impl<'a> Applier<'a> {
         })
     }
 
-    /// Replaces the contents of the databases with what `load` writes, which is the state at this offset of this history.
-    /// It is called again if the cluster was unavailable for too long.
+    /// Replaces the contents of the databases with what `load` writes, which is the state at this offset of
+    /// this history. It is called again if the cluster was unavailable for too long.
     pub fn load(
         &mut self,
         replication_id: &str,
@@ -414,7 +414,8 @@ impl<'a> Applier<'a> {
         match error.hint_text() {
             Some(_) => error,
             None => error.hint(
-                "remove the cause, then run the import again with --start-over; or end it with `catstore import unlock`",
+                "remove the cause, then run the import again with --start-over; or end it with `catstore \
+                 import unlock`",
             ),
         }
     }

@@ -1,8 +1,9 @@
 //! Verifies the certificate of a source.
 //!
-//! Many Redis servers have the self-signed certificate of `openssl req -x509`. It is marked as a CA, or has version 1, and
-//! the rules of the web PKI accept neither for a server. Like `redis-cli --cacert`, this module trusts a certificate that is
-//! itself in the CA file. The server still has to prove that it has the key.
+//! Many Redis servers have the self-signed certificate of `openssl req -x509`. It is marked as a CA, or has
+//! version 1, and the rules of the web PKI accept neither for a server. Like `redis-cli --cacert`, this
+//! module trusts a certificate that is itself in the CA file. The server still has to prove that it has the
+//! key.
 
 use crate::tls::{CaBundle, crypto_provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};

@@ -1,8 +1,9 @@
 //! Compares a sample of keys with a source that takes no writes.
 //!
-//! The start of each value is read from the cluster, and the source is asked for the same elements, so a huge key costs no
-//! more than a small one. Keys and fields keep expiring, by two clocks. So one that is absent counts as expiring now, times
-//! may differ by a tolerance, and values that expire within it are not compared.
+//! The start of each value is read from the cluster, and the source is asked for the same elements, so a huge
+//! key costs no more than a small one. Keys and fields keep expiring, by two clocks. So one that is absent
+//! counts as expiring now, times may differ by a tolerance, and values that expire within it are not
+//! compared.
 
 use super::connection::{Values, malformed};
 use super::source::{RedisClient, RedisServer, unreachable};
@@ -21,8 +22,8 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 use std::time::{Duration, Instant};
 
-/// Neither side accepts writes during the comparison. It ends once it has reached both the number of keys and the time in
-/// any of these pairs.
+/// Neither side accepts writes during the comparison. It ends once it has reached both the number of keys and
+/// the time in any of these pairs.
 const LIMITS: [(usize, Duration); 3] =
     [(MAX_KEYS, Duration::ZERO), (100, Duration::from_secs(1)), (0, Duration::from_secs(5))];
 const MAX_KEYS: usize = 1000;
@@ -141,7 +142,8 @@ struct Comparison {
 impl Comparison {
     /// Returns keys from both sides, in an order in which the databases take turns.
     fn sample<'d>(&mut self, databases: &'d [Database]) -> Result<Vec<(&'d Database, Bytes)>> {
-        // The source scans in the order of a hash. The cluster's first keys serve only to find some that the source lacks.
+        // The source scans in the order of a hash. The cluster's first keys serve only to find some that the
+        // source lacks.
         const SOURCE_KEYS_PER_CLUSTER_KEY: usize = 10;
         let mut ranked = Vec::new();
         for database in databases {
@@ -337,7 +339,8 @@ impl Comparison {
         self.ask_one(command, name)
     }
 
-    /// Returns whether the source estimates the average element at more than [`MAX_BYTES`]. An element cannot be read in part.
+    /// Returns whether the source estimates the average element at more than [`MAX_BYTES`]. An element cannot
+    /// be read in part.
     fn has_huge_elements(&mut self, name: &[u8], key_type: KeyType) -> Result<bool> {
         if key_type == KeyType::String {
             return Ok(false);

@@ -1,5 +1,5 @@
-//! Removes the conditions that catstore lacks from replicated commands. The source sends a command only if its condition
-//! held, so the effect is the same.
+//! Removes the conditions that catstore lacks from replicated commands. The source sends a command only if
+//! its condition held, so the effect is the same.
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
-//! A connection to Redis, and the parts of RESP2 that an import needs. The client libraries have no limits on what a server
-//! may send, and cannot read a replication stream.
+//! A connection to Redis, and the parts of RESP2 that an import needs. The client libraries have no limits on
+//! what a server may send, and cannot read a replication stream.
 
 use crate::encoding::text;
 use bytes::Bytes;

@@ -4,9 +4,9 @@
 //! The source is told to require more replicas than it has. `CLIENT PAUSE` would only hold writes back, and acknowledge
 //! them later.
 //!
-//! A cut-over first becomes the *closer* of the locks, and records the source's settings there. Only the closer may complete
-//! a lock or restore the settings, so one cut-over cannot undo another, and can take over from one that was killed.
-//! If none does, the [`Watchdog`] of the import restores them.
+//! A cut-over first becomes the *closer* of the locks, and records the source's settings there. Only the
+//! closer may complete a lock or restore the settings, so one cut-over cannot undo another, and can take over
+//! from one that was killed. If none does, the [`Watchdog`] of the import restores them.
 
 use super::applier::{Position, Progress};
 use super::compare::compare;
@@ -75,7 +75,8 @@ pub struct Completed {
 ///
 /// # Errors
 ///
-/// Before the first lock is released, a failure or a signal restores the source if it can. [`add_state_of_source`] tells.
+/// Before the first lock is released, a failure or a signal restores the source if it can.
+/// [`add_state_of_source`] tells.
 pub fn cut_over(client: &Client, source: &RedisServer, options: Options) -> Result<Completed> {
     let unchanged = |error: Error| error.context("nothing was changed");
     let mut cut_over = CutOver::prepare(client, source, options).map_err(unchanged)?;
@@ -131,7 +132,8 @@ pub fn add_state_of_source(error: Error, source: &RedisServer) -> Error {
     let Some(value) = source.connect().ok().as_mut().and_then(setting_before_stop) else { return error };
     let hint = error.hint_text().map(|hint| format!("{hint}; ")).unwrap_or_default();
     error.hint(format!(
-        "{hint}the source rejects writes since a cut-over: if catstore has taken none, you can go back with `CONFIG SET \
+        "{hint}the source rejects writes since a cut-over: if catstore has taken none, you can go back with \
+         `CONFIG SET \
          {MIN_REPLICAS} {value}`"
     ))
 }
@@ -199,7 +201,8 @@ impl Watchdog {
         Watchdog { checked_at: Instant::now(), closer: None }
     }
 
-    /// Looks at the lock of `databases`, if that is due. Returns a line for the operator if it has found a dead cut-over.
+    /// Looks at the lock of `databases`, if that is due. Returns a line for the operator if it has found a
+    /// dead cut-over.
     pub fn check(&mut self, client: &Client, source: &RedisServer, databases: Databases) -> Option<String> {
         if self.checked_at.elapsed() < WATCHDOG_INTERVAL {
             return None;
@@ -218,7 +221,8 @@ impl Watchdog {
         Some(match Watchdog::restore(client, source, lock) {
             Ok(()) => "warning: a cut-over did not finish, so the source is as it was again".to_owned(),
             Err(error) => format!(
-                "warning: a cut-over did not finish, and the source may reject writes ({}); run it again, or {way_back}",
+                "warning: a cut-over did not finish, and the source may reject writes ({}); run it again, \
+                 or {way_back}",
                 error.summary()
             ),
         })
@@ -239,8 +243,8 @@ impl Watchdog {
     }
 }
 
-/// Returns the settings that the closer of `lock` has recorded, unless it has completed another lock. The source must then
-/// stay stopped.
+/// Returns the settings that the closer of `lock` has recorded, unless it has completed another lock. The
+/// source must then stay stopped.
 fn settings_to_inherit(lock: &Lock, completed: &[Lock]) -> Option<Settings> {
     if completed.iter().any(|other| other.closer == lock.closer) { None } else { settings_of(lock) }
 }
@@ -368,14 +372,16 @@ impl<'a> CutOver<'a> {
         loop {
             let started = Instant::now();
             self.catch_up(deadline)?;
-            // After the deadline, a round succeeds only if nothing is missing. It may still be slow, as on a distant link.
+            // After the deadline, a round succeeds only if nothing is missing. It may still be slow, as on a
+            // distant link.
             if started.elapsed() <= MAX_LAG_TO_BEGIN || started >= deadline {
                 return Ok(());
             }
         }
     }
 
-    /// Waits until the cluster has what the source has now. Returns the offset of the last write to the imported databases.
+    /// Waits until the cluster has what the source has now. Returns the offset of the last write to the
+    /// imported databases.
     fn catch_up(&mut self, deadline: Instant) -> Result<u64> {
         let master = Master::ask(&mut self.session)?;
         let mut backoff = Backoff::up_to(POLL_INTERVAL).until(deadline);

@@ -100,8 +100,8 @@ fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selectio
     wanted_databases(source, selection)
 }
 
-/// Returns the selected databases, or else those that every Redis has and those in which the source has keys. The others
-/// belong to other applications.
+/// Returns the selected databases, or else those that every Redis has and those in which the source has keys.
+/// The others belong to other applications.
 fn wanted_databases(source: &RedisServer, selection: &Selection<'_>) -> Result<Databases> {
     if selection.database.is_some() || selection.into.is_some() {
         return Ok(selection.targets());
@@ -112,8 +112,8 @@ fn wanted_databases(source: &RedisServer, selection: &Selection<'_>) -> Result<D
     Ok(Databases::of((0..REDIS_DATABASES).chain(used)).expect("the range is not empty"))
 }
 
-/// Locks the databases of `import`, in place of a lock on the `earlier_databases`. Returns the link on which the earlier import
-/// continues, if there is one.
+/// Locks the databases of `import`, in place of a lock on the `earlier_databases`. Returns the link on which
+/// the earlier import continues, if there is one.
 fn take_over<'a>(
     client: &'a Client,
     source: &RedisServer,

@@ -1,7 +1,8 @@
 //! Imports from Redis and Valkey: from their files, and from a running server as one of its replicas.
 //!
 //! Both are a snapshot in the RDB format, which commands may follow. A snapshot alone is [loaded](super::rdb) like a
-//! backup. Commands are [applied](applier) under a [lock](super::lock), because their effect depends on the exact state.
+//! backup. Commands are [applied](applier) under a [lock](super::lock), because their effect depends on the
+//! exact state.
 //!
 //! The source is not trusted: whatever it sends takes bounded memory, and at most half of the free space in `$TMPDIR`.
 
@@ -73,8 +74,8 @@ impl Import<'_> {
         finder.add_edit(self.selection.library_owner(finder.client)?, edit, Some(self.id()))
     }
 
-    /// Admits an import under a lock. That refuses databases with keys, so only libraries can be lost: those that `finder` has
-    /// found, and those of an earlier import.
+    /// Admits an import under a lock. That refuses databases with keys, so only libraries can be lost: those
+    /// that `finder` has found, and those of an earlier import.
     fn admit_locked(&self, mut finder: OverlapFinder<'_>, contents: &Contents) -> Result<()> {
         let client = finder.client;
         self.preview_edit(&mut finder, &Edit::Flush)?;

@@ -52,7 +52,8 @@ impl Link {
         };
         let reply = session.require(&["PSYNC", id, &next]).map_err(|error| match error.code() {
             ErrorCode::Forbidden if error.detail().contains("unknown command") => error.hint(
-                "give the URL of Redis itself, not of Sentinel or a proxy; if your provider forbids PSYNC, import an RDB file",
+                "give the URL of Redis itself, not of Sentinel or a proxy; if your provider forbids PSYNC, \
+                 import an RDB file",
             ),
             ErrorCode::Forbidden => error.hint(
                 "use a user who may run PSYNC and REPLCONF, or import an RDB file if your provider forbids them",

@@ -1,7 +1,8 @@
 //! Receives the replication stream into temporary files, as fast as the network allows.
 //!
-//! The source drops a replica that it has to buffer too much for, and then has to send everything again. So a thread of its
-//! own reads the stream while the snapshot is being loaded or the cluster is unavailable, and reconnects if the link breaks.
+//! The source drops a replica that it has to buffer too much for, and then has to send everything again. So a
+//! thread of its own reads the stream while the snapshot is being loaded or the cluster is unavailable, and
+//! reconnects if the link breaks.
 
 use super::connection::IO_TIMEOUT;
 use super::replication::{Link, Request, other_history};

@@ -54,13 +54,17 @@ pub(super) fn has_unstoppable_scripts(info: &BTreeMap<String, String>) -> bool {
         && info.keys().any(|name| name.starts_with("cmdstat_eval"))
 }
 
-/// Says why no replica of the server can be trusted to be exact, if that is so. Valkey ignores a field that has expired but
-/// is not yet deleted, for example in `COPY`. Its replicas cannot tell when that was the case.
+/// Says why no replica of the server can be trusted to be exact, if that is so. Valkey ignores a field that
+/// has expired but is not yet deleted, for example in `COPY`. Its replicas cannot tell when that was the
+/// case.
 pub(super) fn replication_flaw(info: &BTreeMap<String, String>) -> Option<&'static str> {
     let has_expired_fields = info.get("expired_fields").is_some_and(|count| count != "0");
     let is_affected =
         is_valkey_9(info) && (has_expired_fields || info.values().any(|line| has_field_ttls(line)));
-    is_affected.then_some("Valkey replicates some commands wrongly if a field of their hash has just expired, so such hashes may differ")
+    is_affected.then_some(
+        "Valkey replicates some commands wrongly if a field of their hash has just \
+        expired, so such hashes may differ",
+    )
 }
 
 /// Returns whether a line of `INFO keyspace` counts hashes with fields that expire.
@@ -75,8 +79,8 @@ fn is_valkey_9(info: &BTreeMap<String, String>) -> bool {
     major >= Some(9)
 }
 
-/// Fails if the server's clock disagrees with the cluster's, because expiry times are copied as they are. Passes if either
-/// side does not tell its time.
+/// Fails if the server's clock disagrees with the cluster's, because expiry times are copied as they are.
+/// Passes if either side does not tell its time.
 pub fn compare_clocks(client: &Client, session: &mut RedisClient) -> Result<()> {
     let mut source_time = || {
         let info = session.info("server").ok()?;
@@ -120,7 +124,11 @@ fn evaluate(info: &BTreeMap<String, String>, is_partial: bool) -> Survey {
         );
     }
     if is_partial && (has_run("cmdstat_move") || has_run("cmdstat_copy")) {
-        survey.warnings.push("the source has executed MOVE or COPY, which stop a live import if they bring in a key from another database".to_owned());
+        survey.warnings.push(
+            "the source has executed MOVE or COPY, which stop a live import if they bring \
+            in a key from another database"
+                .to_owned(),
+        );
     }
     let modules = list(
         with_prefix("name=").map(|(name, _)| name).filter(|name| !BUILT_IN_MODULES.contains(name)).collect(),

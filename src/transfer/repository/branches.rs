@@ -1,8 +1,9 @@
 //! Keeps apart the clusters that write to one repository, such as an original and its clone.
 //!
-//! Each start of an archiver is a *session*, and the name of every object says which session wrote it. The cluster remembers
-//! its last session, which becomes the parent of the next. A clone remembers the same one, so sessions form a tree. The
-//! *branch* of a session consists of its own objects, and of those that its parent's branch had when it began.
+//! Each start of an archiver is a *session*, and the name of every object says which session wrote it. The
+//! cluster remembers its last session, which becomes the parent of the next. A clone remembers the same one,
+//! so sessions form a tree. The *branch* of a session consists of its own objects, and of those that its
+//! parent's branch had when it began.
 
 use super::catalog::{BaseId, Catalog};
 use super::format::{self, FORMAT, MARKER_PATH, Marker, Segment, TimelineId};
@@ -253,8 +254,8 @@ impl Inventory {
         times
     }
 
-    /// Returns the sessions whose logs no other one continues, oldest first. There is one, unless the history has forked.
-    /// A session without segments counts only if it is known to be `running`.
+    /// Returns the sessions whose logs no other one continues, oldest first. There is one, unless the history
+    /// has forked. A session without segments counts only if it is known to be `running`.
     pub fn tips(&self, running: Option<u32>, objects: &Objects) -> Result<Vec<&ArchiverSession>> {
         let writers: BTreeSet<u32> =
             self.segments().map(|(_, segment)| segment.session).chain(running).collect();
@@ -381,7 +382,8 @@ fn check_format(objects: &Objects) -> Result<()> {
             objects.name
         );
         return Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
-            "restore it with that version, and carry the keys over with `catstore backup FILE`; archive to a new repository",
+            "restore it with that version, and carry the keys over with `catstore backup FILE`; archive to \
+             a new repository",
         ));
     }
     if marker.format > FORMAT { Err(format::newer_format()) } else { Ok(()) }

@@ -1,7 +1,9 @@
-//! What one branch of a repository holds, and which of it a moment needs. Only the methods that take [`Objects`] perform I/O.
+//! What one branch of a repository holds, and which of it a moment needs. Only the methods that take
+//! [`Objects`] perform I/O.
 //!
-//! The state of a group *at* a moment is the one before the entry with which its clock [reaches](crossing) that time. A chain
-//! therefore covers the moments after its base, up to and including the time of its last entry.
+//! The state of a group *at* a moment is the one before the entry with which its clock [reaches](crossing)
+//! that time. A chain therefore covers the moments after its base, up to and including the time of its last
+//! entry.
 
 use super::format::{self, Base, Segment, TimelineId};
 use super::objects::{Objects, damaged};
@@ -96,8 +98,8 @@ pub(super) struct Crossing {
 
 /// Finds the reading of a clock that reaches `time`. Readings of 0 are skipped.
 ///
-/// A clock that was wrong for a while passes a time twice: once as it runs, and once in a jump. Only the first kind is the
-/// real moment. Among equals, the earliest is the safest for undoing a mistake.
+/// A clock that was wrong for a while passes a time twice: once as it runs, and once in a jump. Only the
+/// first kind is the real moment. Among equals, the earliest is the safest for undoing a mistake.
 pub(super) fn crossing(mut start: u64, readings: impl Iterator<Item = u64>, time: u64) -> Option<Crossing> {
     let crossings = readings.enumerate().filter(|(_, at)| *at > 0).filter_map(|(position, at)| {
         let previous = std::mem::replace(&mut start, at);
@@ -150,8 +152,8 @@ impl Catalog {
         settings::read_at(&self.records, time, objects)
     }
 
-    /// Returns the databases that were dropped during a pause of the archiver that includes `time`. Nothing records when, so
-    /// the settings of that moment, `saved`, may describe an earlier owner of their keys.
+    /// Returns the databases that were dropped during a pause of the archiver that includes `time`. Nothing
+    /// records when, so the settings of that moment, `saved`, may describe an earlier owner of their keys.
     pub fn dropped_unseen(&self, objects: &Objects, time: u64, saved: &SavedDatabases) -> Result<Vec<u8>> {
         let [record, next, ..] = &self.records[settings::position_at(&self.records, time)..] else {
             return Ok(Vec::new());
@@ -362,8 +364,8 @@ fn read_base(id: TimelineId, path: &str, listed: &BaseObjects, objects: &Objects
     Ok(base)
 }
 
-/// Returns what restores `wanted` at `time`, or `None` if some slot has no owner then. Of a group's chains that cover the time,
-/// the last is used.
+/// Returns what restores `wanted` at `time`, or `None` if some slot has no owner then. Of a group's chains
+/// that cover the time, the last is used.
 pub(super) fn plan<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> Option<Vec<Cut<'a>>> {
     let (cuts, missing) = assign(chains, time, wanted);
     missing.is_empty().then_some(cuts)
@@ -398,7 +400,8 @@ pub(super) fn assign<'a>(chains: &[Chain<'a>], time: u64, wanted: &SlotSet) -> (
         cuts.push(Cut { chain: *chain, min_index, slots: SlotSet::default() });
     }
 
-    // The latest claim wins, because the source of a migration releases its slots only after the target has acquired them.
+    // The latest claim wins, because the source of a migration releases its slots only after the target has
+    // acquired them.
     claims.sort_by_key(|claim| std::cmp::Reverse(claim.since));
     let mut missing = wanted.clone();
     for claim in claims {

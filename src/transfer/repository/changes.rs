@@ -1,8 +1,9 @@
-//! What an undo needs from a repository: each key that a window has changed, its states before and after, and what has happened
-//! to it since.
+//! What an undo needs from a repository: each key that a window has changed, its states before and after, and
+//! what has happened to it since.
 //!
-//! The entries of the window name the keys. For a whole period, they are then replayed in the group that had a key at the start,
-//! and in the one that had it at the end. At most two groups are open at a time. For deletions, each group is replayed up to each of them.
+//! The entries of the window name the keys. For a whole period, they are then replayed in the group that had
+//! a key at the start, and in the one that had it at the end. At most two groups are open at a time. For
+//! deletions, each group is replayed up to each of them.
 
 use super::catalog::{Catalog, Cut, LATEST};
 use super::log_reader::{LogReader, Read};
@@ -27,8 +28,8 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::time::Duration;
 
-/// An ID consists of a time, a database and 12 further bits. An undo has an archived moment before its first write, and random
-/// bits. A flush has the time of its entry, and the end of its version.
+/// An ID consists of a time, a database and 12 further bits. An undo has an archived moment before its first
+/// write, and random bits. A flush has the time of its entry, and the end of its version.
 const ID_TIME_SHIFT: u32 = 20;
 const ID_DATABASE_SHIFT: u32 = 12;
 /// How long a group may be unavailable while its log is followed, and how often it is asked meanwhile.
@@ -115,8 +116,9 @@ pub trait Visitor {
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Conflict`] if the window is not archived without a gap, or belongs to another cluster or to a database that has
-/// been dropped. [`ErrorCode::NotFound`] for an unknown ID, and [`ErrorCode::Corrupt`] if an object is damaged.
+/// [`ErrorCode::Conflict`] if the window is not archived without a gap, or belongs to another cluster or to a
+/// database that has been dropped. [`ErrorCode::NotFound`] for an unknown ID, and [`ErrorCode::Corrupt`] if
+/// an object is damaged.
 pub fn for_each_change<'a>(
     reader: Reader<'a>,
     selection: &Selection,
@@ -592,7 +594,8 @@ struct Cursor {
     events: EventReader,
 }
 
-/// What has happened to the changed keys since the window. It follows the logs through the repository, and on into the cluster.
+/// What has happened to the changed keys since the window. It follows the logs through the repository, and on
+/// into the cluster.
 pub struct Later<'a> {
     reader: Reader<'a>,
     selection: Selection,
@@ -692,7 +695,8 @@ impl Later<'_> {
     fn note_gap(&mut self) {
         if !std::mem::replace(&mut self.has_gap, true) {
             (self.reader.report)(
-                "warning: some writes after the window are not archived, so absent keys and keys that were written since count as conflicts; \
+                "warning: some writes after the window are not archived, so absent keys and keys that were \
+                 written since count as conflicts; \
                  `catstore restore --if-absent` brings absent keys back regardless",
             );
         }

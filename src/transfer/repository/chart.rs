@@ -342,7 +342,8 @@ impl Chart {
         MIN_SLICE_MS.max(self.step_ms / SLICES_PER_STEP)
     }
 
-    /// Narrows `window` to its burst of deletions, so that undoing those logs nobody in who has logged out shortly before.
+    /// Narrows `window` to its burst of deletions, so that undoing those logs nobody in who has logged out
+    /// shortly before.
     fn locate_deletions(&self, database: u8, window: &Range<u64>, usual_per_ms: f64) -> Range<u64> {
         let slice_ms = self.slice_ms();
         let usual = usual_per_ms * slice_ms as f64;

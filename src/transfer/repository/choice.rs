@@ -1,4 +1,5 @@
-//! Chooses the branch and the chains for a moment. Where only the operator can know, the error has a command for each choice.
+//! Chooses the branch and the chains for a moment. Where only the operator can know, the error has a command
+//! for each choice.
 
 use super::branches::{ArchiverSession, Inventory};
 use super::catalog::{Catalog, Cut, LATEST, assign, plan};
@@ -51,8 +52,9 @@ impl Catalog {
         }
     }
 
-    /// Fails with [`ErrorCode::Conflict`] if this branch was not chosen, and belongs to a copy of the cluster `target`. While
-    /// the archiver of an original is stopped, a copy that was restored for a drill looks like its successor.
+    /// Fails with [`ErrorCode::Conflict`] if this branch was not chosen, and belongs to a copy of the cluster
+    /// `target`. While the archiver of an original is stopped, a copy that was restored for a drill looks
+    /// like its successor.
     pub fn check_target(&self, objects: &Objects, target: &str) -> Result<()> {
         if self.is_chosen || self.restored_from.is_none() || self.cluster.as_deref() == Some(target) {
             return Ok(());
@@ -67,13 +69,14 @@ impl Catalog {
             self.location, last.cluster
         );
         Err(Error::new(ErrorCode::Conflict, detail).hint(format!(
-            "start the archiver of this cluster, or add --branch {:08x} for its own history or --branch {:08x} for the copy's",
+            "start the archiver of this cluster, or add --branch {:08x} for its own history or --branch \
+             {:08x} for the copy's",
             own.id, last.id
         )))
     }
 
-    /// Returns the branch of `cluster`, if all others belong to clusters that were restored from it, as in a drill. Fails like
-    /// [`Catalog::read`].
+    /// Returns the branch of `cluster`, if all others belong to clusters that were restored from it, as in a
+    /// drill. Fails like [`Catalog::read`].
     pub fn original_branch(objects: &Objects, cluster: &str) -> Result<Option<u32>> {
         let inventory = read_inventory(objects)?;
         let (own, others): (Vec<&ArchiverSession>, Vec<&ArchiverSession>) =
@@ -145,8 +148,8 @@ impl Catalog {
         warnings
     }
 
-    /// Says when and why each timeline began, apart from the first of each group, and how to get lost writes back. `branches`
-    /// are all branches of the repository. Oldest first.
+    /// Says when and why each timeline began, apart from the first of each group, and how to get lost writes
+    /// back. `branches` are all branches of the repository. Oldest first.
     pub fn events(&self, branches: &[Catalog]) -> Vec<String> {
         let losses = self.losses(&SlotSet::all());
         let mut events = Vec::new();
@@ -175,8 +178,8 @@ impl Catalog {
     /// Returns the branch of this cluster that ended last before `timeline` began at the time `began`, if it has later
     /// moments than this branch had by then.
     ///
-    /// A replica that is behind may not know the archiver's last session. If it is promoted, the next session continues an
-    /// earlier one, and compares the replica only with what that one has archived.
+    /// A replica that is behind may not know the archiver's last session. If it is promoted, the next session
+    /// continues an earlier one, and compares the replica only with what that one has archived.
     fn branch_with_lost_writes<'a>(
         &self,
         branches: &'a [Catalog],
@@ -229,7 +232,8 @@ impl Catalog {
             return format!("to bring back the keys of group {group} alone, run `{command} --if-absent`");
         }
         format!(
-            "to bring back the keys of group {group} alone, run `{command}`, which overwrites later writes to those keys; if \
+            "to bring back the keys of group {group} alone, run `{command}`, which overwrites later writes \
+             to those keys; if \
              applications have written since, add --if-absent"
         )
     }

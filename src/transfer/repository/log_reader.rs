@@ -21,8 +21,8 @@ pub(super) enum Read {
 
 pub(super) struct LogReader {
     pub incarnation: u64,
-    /// The index of the last entry that was read, and the hash of its payload. The payload of nearly every entry includes a
-    /// time, and so identifies the history.
+    /// The index of the last entry that was read, and the hash of its payload. The payload of nearly every
+    /// entry includes a time, and so identifies the history.
     pub last: u64,
     fingerprint: Option<u64>,
     /// The last entry that is not empty, as the first of a term is.

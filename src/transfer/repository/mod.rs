@@ -1,7 +1,10 @@
-//! Continuous backup: the [`archiver`] copies the groups' logs to a *repository*, and [`restore`] replays them up to any moment.
+//! Continuous backup: the [`archiver`] copies the groups' logs to a *repository*, and [`restore`] replays
+//! them up to any moment.
 //!
-//! - **Session**: one run of an archiver. A **branch** is the sessions of one cluster, as opposed to its copies. See [`branches`].
-//! - **Timeline**: an unbroken stretch of one group's history. Its name says why it began, such as a gap or a promotion.
+//! - **Session**: one run of an archiver. A **branch** is the sessions of one cluster, as opposed to its
+//!   copies. See [`branches`].
+//! - **Timeline**: an unbroken stretch of one group's history. Its name says why it began, such as a gap or a
+//!   promotion.
 //! - **Segment**: some consecutive log entries. Its name has its hash, and that of its predecessor.
 //! - **Base**: the rows of a Raft snapshot, in *parts*. Its *manifest* lists their hashes, and is written last.
 //! - **Chain**: a base and the segments after it. The chains of a timeline share its segments.

@@ -50,7 +50,8 @@ impl<'a> Playback<'a> {
         self.replay.apply(payload).map_err(scratch_error)
     }
 
-    /// Applies the next entry, which must end with a commit. Returns the states before and after that commit, both at its time.
+    /// Applies the next entry, which must end with a commit. Returns the states before and after that commit,
+    /// both at its time.
     pub fn step(&mut self, payload: &[u8]) -> Result<[Snapshot; 2]> {
         let mut before = self.snapshot()?;
         self.apply(payload)?;

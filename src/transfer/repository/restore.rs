@@ -1,5 +1,6 @@
-//! A moment of a repository, as the source of a restore. One group at a time is replayed in a temporary directory, and then read
-//! like the snapshot of a backup. Nothing is written to the cluster before every object has been verified.
+//! A moment of a repository, as the source of a restore. One group at a time is replayed in a temporary
+//! directory, and then read like the snapshot of a backup. Nothing is written to the cluster before every
+//! object has been verified.
 
 use super::catalog::{Catalog, Cut};
 use super::playback::replay_rows;
@@ -36,7 +37,8 @@ impl<'a> Moment<'a> {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Conflict`] if no chain covers the time, and [`ErrorCode::Corrupt`] if an object is missing or damaged.
+    /// [`ErrorCode::Conflict`] if no chain covers the time, and [`ErrorCode::Corrupt`] if an object is
+    /// missing or damaged.
     pub fn find(
         reader: Reader<'a>,
         catalog: &'a Catalog,

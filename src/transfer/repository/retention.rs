@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// An archiver that has written nothing for this long is not running.
 pub(super) const MAX_SILENCE_MS: u64 = 15 * 60_000;
 
-/// Returns the moment `keep` before `now`, or 0. Only the time around the sorted `times` of segments counts, so neither a
-/// clock that jumps nor an archiver that was stopped makes anything older.
+/// Returns the moment `keep` before `now`, or 0. Only the time around the sorted `times` of segments counts,
+/// so neither a clock that jumps nor an archiver that was stopped makes anything older.
 fn count_back(times: &[u64], now: u64, keep: u64) -> u64 {
     let mut remaining = keep;
     let mut later = now;
@@ -86,7 +86,8 @@ pub(super) struct Expiry<'a> {
     pub now: u64,
 }
 
-/// The paths to delete. They are deleted in this order, so that an interruption leaves nothing that refers to a missing object.
+/// The paths to delete. They are deleted in this order, so that an interruption leaves nothing that refers to
+/// a missing object.
 #[derive(Default)]
 pub(super) struct Expired {
     /// The manifests of bases.
@@ -122,8 +123,8 @@ impl Expiry<'_> {
             }
         }
 
-        // This archiver deletes the objects of its own branch, those of sessions that ended before the cutoff, and the parts of
-        // bases that nobody is going to finish.
+        // This archiver deletes the objects of its own branch, those of sessions that ended before the
+        // cutoff, and the parts of bases that nobody is going to finish.
         let complete = self.complete_bases();
         let mut expired = Expired::default();
         let mut used = BTreeSet::from([session.id]);
@@ -155,8 +156,8 @@ impl Expiry<'_> {
         expired
     }
 
-    /// Returns whether `other` is of a cluster that this one was copied or restored from, and that has gone on since. A drill
-    /// must leave it its last chain, however long the original has not been archived.
+    /// Returns whether `other` is of a cluster that this one was copied or restored from, and that has gone
+    /// on since. A drill must leave it its last chain, however long the original has not been archived.
     fn is_original(&self, other: &Catalog) -> bool {
         let Some(cluster) = other.cluster.as_ref().filter(|cluster| **cluster != self.session.cluster) else {
             return false;

@@ -135,8 +135,8 @@ pub(super) struct ChainReader<'a> {
 }
 
 impl ChainReader<'_> {
-    /// Returns a sink from `create` with the state after the entry `last` of `chain`. If its base is damaged, this starts
-    /// over from the older bases that lead to the same entries.
+    /// Returns a sink from `create` with the state after the entry `last` of `chain`. If its base is damaged,
+    /// this starts over from the older bases that lead to the same entries.
     pub fn read<S: Sink>(&self, chain: &Chain<'_>, last: u64, create: impl Fn() -> Result<S>) -> Result<S> {
         let mut older = self.catalog.chains();
         older.retain(|other| {

@@ -1,11 +1,11 @@
 //! Keeps a repository in a directory from filling its volume.
 //!
-//! What was written within `--keep` may take three quarters of the space. If a worker has its data on the same volume, it may
-//! take half of what the worker does not need yet. Beyond that the archiver writes nothing, so the backup has a gap before the
-//! database rejects a write.
+//! What was written within `--keep` may take three quarters of the space. If a worker has its data on the
+//! same volume, it may take half of what the worker does not need yet. Beyond that the archiver writes
+//! nothing, so the backup has a gap before the database rejects a write.
 //!
-//! Older objects do not count, because they can expire only after a new base has been written. A shorter `--keep` is therefore
-//! a way out: it makes the remaining space available for that base.
+//! Older objects do not count, because they can expire only after a new base has been written. A shorter
+//! `--keep` is therefore a way out: it makes the remaining space available for that base.
 
 use super::objects::{MAX_OBJECT_BYTES, Objects};
 use crate::client::Client;
@@ -104,8 +104,8 @@ impl Share {
         self.is_exhausted.load(Ordering::Relaxed)
     }
 
-    /// Returns whether the repository, with its older objects, may lack room for the next segment, although a shorter retention
-    /// would let it take a new base.
+    /// Returns whether the repository, with its older objects, may lack room for the next segment, although a
+    /// shorter retention would let it take a new base.
     pub(super) fn has_room_only_for_base(objects: &Objects, client: &Client) -> bool {
         let has_room = |keep, bytes| {
             let share = Share::default();

@@ -99,7 +99,8 @@ pub fn decide(before: Option<State>, after: Option<State>, now: Now, time: u64) 
     }
 }
 
-/// Returns the deadline to decide by. A migration shifts deadlines, so one that nobody has set since is still that of the window.
+/// Returns the deadline to decide by. A migration shifts deadlines, so one that nobody has set since is still
+/// that of the window.
 pub fn effective_deadline(after: Option<u64>, now: Option<u64>, may_be_new: bool) -> Option<u64> {
     if may_be_new { now } else { now.and(after).or(now) }
 }

@@ -60,8 +60,8 @@ impl<'a> Undo<'a> {
         self.later.begin_run()
     }
 
-    /// Reverts the changes. Without a `writer`, it only reports what it would do. With `merges`, collections that exist again
-    /// get their missing elements. `bar` counts keys.
+    /// Reverts the changes. Without a `writer`, it only reports what it would do. With `merges`, collections
+    /// that exist again get their missing elements. `bar` counts keys.
     ///
     /// # Errors
     ///
@@ -266,8 +266,8 @@ impl Pass<'_, '_, '_> {
         self.find_replaced(collections.iter().map(|(task, _)| (*task, &batch[*task].key[..])))
     }
 
-    /// Marks those of `keys` as outdated that a client has replaced since they were observed. The guard of an element cannot
-    /// tell a collection from its successor.
+    /// Marks those of `keys` as outdated that a client has replaced since they were observed. The guard of an
+    /// element cannot tell a collection from its successor.
     fn find_replaced<'k>(&mut self, keys: impl Iterator<Item = (usize, &'k [u8])>) -> Result<()> {
         let keys = BTreeMap::from_iter(keys);
         if self.writer.is_none() || keys.is_empty() {

@@ -1,5 +1,5 @@
-//! The selected changes of a window, with everything that is needed to revert them. A plan is on disk, and does not depend on
-//! the present state of the cluster.
+//! The selected changes of a window, with everything that is needed to revert them. A plan is on disk, and
+//! does not depend on the present state of the cluster.
 
 use super::decision::{State, differ};
 use super::spool::{Extent, Spool};

@@ -41,7 +41,8 @@ pub struct Conflict {
     pub reason: String,
 }
 
-/// The conflicts with one reason, type and prefix. A thousand released locks are then one line, and do not hide a queue.
+/// The conflicts with one reason, type and prefix. A thousand released locks are then one line, and do not
+/// hide a queue.
 #[derive(Debug, Serialize)]
 pub struct ConflictGroup {
     pub reason: String,

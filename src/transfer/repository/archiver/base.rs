@@ -21,8 +21,8 @@ use std::time::{Duration, Instant};
 const ROWS_TIMEOUT: Duration = Duration::from_secs(30);
 /// A slow disk makes chunks small. They are combined, which keeps the manifest small.
 const MIN_PART_BYTES: usize = 4 << 20;
-/// A new base bounds the time of a replay. It is taken once the segments after the last are twice its size, and at least
-/// this large, or once that is this old.
+/// A new base bounds the time of a replay. It is taken once the segments after the last are twice its size,
+/// and at least this large, or once that is this old.
 const MIN_CHAIN_BYTES: u64 = 1 << 30;
 const MAX_BASE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Inspections take at most a hundredth of the time, within these intervals.
@@ -191,8 +191,9 @@ impl Archiver<'_> {
     }
 }
 
-/// Waits until an entry after `index` has been archived, which shows that a base at `index` is from the history of `timeline`.
-/// Returns false if the timeline or the stream ends first, or if there is no room: nothing expires during this wait.
+/// Waits until an entry after `index` has been archived, which shows that a base at `index` is from the
+/// history of `timeline`. Returns false if the timeline or the stream ends first, or if there is no room:
+/// nothing expires during this wait.
 fn await_later_entry(stream: &Stream, share: &Share, timeline: TimelineId, index: u64) -> bool {
     let is_followed = Backoff::up_to(POLL_INTERVAL / 5).poll(|| match *stream.progress.lock() {
         Some(progress) if progress.timeline != timeline => Some(false),

@@ -17,8 +17,8 @@ use std::sync::atomic::Ordering;
 const SECOND_WRITER: &str = "the repository has a second writer";
 
 impl Archiver<'_> {
-    /// Checks that the repository has what was written to it, reports a gap before a period that starts after `last_period`,
-    /// and deletes what has expired.
+    /// Checks that the repository has what was written to it, reports a gap before a period that starts after
+    /// `last_period`, and deletes what has expired.
     pub(super) fn inspect(
         &self,
         written: Vec<(&Arc<Stream>, Progress)>,
@@ -80,7 +80,8 @@ impl Archiver<'_> {
             return self.resolve(SECOND_WRITER);
         };
         let text = format!(
-            "this cluster is branch {:08x}, and its copy or original is branch {:08x}; give the copy another repository",
+            "this cluster is branch {:08x}, and its copy or original is branch {:08x}; give the copy \
+             another repository",
             self.session.id, other.id
         );
         if self.problems.lock().insert(SECOND_WRITER.to_owned(), text.clone()).is_none() {

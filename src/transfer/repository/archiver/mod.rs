@@ -1,9 +1,9 @@
 //! Archives a cluster until it is stopped.
 //!
-//! Each group has two threads. One reads its log and starts uploads. The other renews the [hold](crate::kv::ArchiveHold)
-//! with what has been written, so a slow repository does not cost the lease. One more thread takes bases, inspects the
-//! repository and deletes expired chains, and another records the settings of the databases.
-//! Nothing is spooled: what cannot be written waits in the replicas' logs.
+//! Each group has two threads. One reads its log and starts uploads. The other renews the
+//! [hold](crate::kv::ArchiveHold) with what has been written, so a slow repository does not cost the lease.
+//! One more thread takes bases, inspects the repository and deletes expired chains, and another records the
+//! settings of the databases. Nothing is spooled: what cannot be written waits in the replicas' logs.
 
 mod base;
 mod batch;
@@ -180,8 +180,8 @@ impl Archiver<'_> {
         Ok(view)
     }
 
-    /// Returns whether a cluster that was restored from this branch has opened at the same addresses. To the archiver's own
-    /// client, its nodes only seem to be down.
+    /// Returns whether a cluster that was restored from this branch has opened at the same addresses. To the
+    /// archiver's own client, its nodes only seem to be down.
     fn has_successor(&self) -> bool {
         let Ok(client) = (self.settings.reconnect)() else { return false };
         let view = client.cached_view();
@@ -292,8 +292,8 @@ impl Archiver<'_> {
         self.settings.stop.store(true, Ordering::Relaxed);
     }
 
-    /// Records how an attempt has ended. An error shows in the status until `subject` succeeds, and is printed from time to
-    /// time. It stops the archiver if waiting cannot help.
+    /// Records how an attempt has ended. An error shows in the status until `subject` succeeds, and is
+    /// printed from time to time. It stops the archiver if waiting cannot help.
     fn observe<T>(&self, subject: &str, result: Result<T>) -> Option<T> {
         match &result {
             Ok(_) => self.resolve(subject),

@@ -21,9 +21,9 @@ use std::time::Duration;
 ///
 /// # Errors
 ///
-/// [`ErrorCode::Conflict`] if the repository is another cluster's, or another archiver is running. Later problems are reported
-/// and waited out, unless the token is rejected or the cluster is replaced. [`ErrorCode::Interrupted`] if it has had to stop
-/// before everything was archived.
+/// [`ErrorCode::Conflict`] if the repository is another cluster's, or another archiver is running. Later
+/// problems are reported and waited out, unless the token is rejected or the cluster is replaced.
+/// [`ErrorCode::Interrupted`] if it has had to stop before everything was archived.
 pub fn archive(settings: Settings<'_>) -> Result<()> {
     let Settings { client, objects, .. } = settings;
     let mut view = client.cluster()?;
@@ -70,7 +70,8 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     take_lease(client, first, HoldCommand { archiver: id, action })?;
     let ancestors =
         inventory.lineage(&session).skip(1).filter(|earlier| !earlier.is_lost()).cloned().collect();
-    // After a full repository has been told to keep less, the backlog could take the room of the base that lets chains expire.
+    // After a full repository has been told to keep less, the backlog could take the room of the base that
+    // lets chains expire.
     let parent = session.parent.and_then(|parent| inventory.sessions.get(&parent));
     let is_shortened = parent.is_some_and(|parent| parent.waived_until < session.waived_until);
     let skips_backlog =
@@ -115,8 +116,8 @@ pub fn end(client: &Client) -> Result<()> {
     })
 }
 
-/// Tells a cluster that it has been restored from `catalog`, so that its archiver may continue in that repository. Until one
-/// runs, the cluster reports that it has no backup.
+/// Tells a cluster that it has been restored from `catalog`, so that its archiver may continue in that
+/// repository. Until one runs, the cluster reports that it has no backup.
 pub fn hand_over(objects: &Objects, catalog: &Catalog, client: &Client) -> Result<()> {
     let action = HoldAction::Inherit { repository: objects.absolute_name(), session: catalog.branch };
     for group in client.cluster()?.groups.iter().filter(|group| !group.members.is_empty()) {
@@ -130,8 +131,9 @@ pub fn hand_over(objects: &Objects, catalog: &Catalog, client: &Client) -> Resul
     Ok(())
 }
 
-/// Takes the lease for the archiver `id`. Fails if the group's session is no longer `last_session`: another archiver has run
-/// since the inventory was read, and a session planned from that inventory would leave out what it has archived.
+/// Takes the lease for the archiver `id`. Fails if the group's session is no longer `last_session`: another
+/// archiver has run since the inventory was read, and a session planned from that inventory would leave out
+/// what it has archived.
 fn take_lease_unless_overtaken(
     client: &Client,
     group: u32,

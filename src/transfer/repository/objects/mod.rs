@@ -1,8 +1,9 @@
 //! The *objects* of a repository: named blobs that are written once, such as a chunk of a base or a piece of a log.
 //!
 //! [`Objects`] hides whether they are files in a directory or objects in an S3 bucket. The library `object_store` is
-//! asynchronous and the rest of `transfer` is not, so every method blocks on a small runtime of its own. A directory reports a
-//! failure at once. A bucket fails now and then, so its requests are [repeated](s3) for as long as the failure may pass.
+//! asynchronous and the rest of `transfer` is not, so every method blocks on a small runtime of its own. A
+//! directory reports a failure at once. A bucket fails now and then, so its requests are [repeated](s3) for
+//! as long as the failure may pass.
 
 mod cache;
 mod directory;
@@ -265,7 +266,8 @@ fn next_group(locations: &mut impl Iterator<Item = (String, u64)>) -> Vec<String
     paths
 }
 
-/// Reads the object `path` from its `location` in `store`. The outer error concerns the request, and the inner one the object.
+/// Reads the object `path` from its `location` in `store`. The outer error concerns the request, and the
+/// inner one the object.
 async fn download(
     store: &dyn ObjectStore,
     location: &ObjectPath,
