@@ -1,12 +1,13 @@
 //! The cluster of the server that is installed on this machine, as its settings file describes it.
 //!
-//! On a server that was set up with the package, `catstore status` needs no options: it finds the address, the token file and
-//! the certificate authority in the server's settings. With `CATSTORE_PORT=7000` and `CATSTORE_PEERS=a,b,c`, it tries
-//! `127.0.0.1:7000`, and then `a:7000`, `b:7000` and `c:7000`.
+//! On a server that was set up with the package, `catstore status` needs no options: it finds the address,
+//! the token file and the certificate authority in the server's settings. With `CATSTORE_PORT=7000` and
+//! `CATSTORE_PEERS=a,b,c`, it tries `127.0.0.1:7000`, and then `a:7000`, `b:7000` and `c:7000`.
 //!
-//! - Client commands take only addresses and credentials from the file, so no setting of the server changes what they do.
-//! - The admin token must not leak to a mistyped `--master`. The credentials are therefore used only for addresses that are known
-//!   to belong to this cluster.
+//! - Client commands take only addresses and credentials from the file, so no setting of the server changes
+//!   what they do.
+//! - The admin token must not leak to a mistyped `--master`. The credentials are therefore used only for
+//!   addresses that are known to belong to this cluster.
 //! - Nodes never read the file, because a node that is started by hand must not join the cluster.
 
 use super::options::{AuthArgs, has_port, parse_peer, read_error};
@@ -109,7 +110,8 @@ impl InstalledCluster {
         match find_all(named, &known) {
             Some(addresses) => connect(&addresses, &auth),
             None => Err(refusal.hint(format!(
-                "the credentials in {} are used only for the known addresses of its cluster; pass --token-file FILE, and --ca FILE for TLS",
+                "the credentials in {} are used only for the known addresses of its cluster; pass \
+                 --token-file FILE, and --ca FILE for TLS",
                 self.path.display()
             ))),
         }
@@ -122,18 +124,21 @@ impl InstalledCluster {
         }
         if !self.has_server {
             return error.hint(format!(
-                "run this command on a server, or name one with --master ADDR; to make this machine a server, set CATSTORE_PEERS in {}",
+                "run this command on a server, or name one with --master ADDR; to make this machine a \
+                 server, set CATSTORE_PEERS in {}",
                 self.path.display()
             ));
         }
         error.hint(format!(
-            "see why with `sudo journalctl -u catstore`, start the server with `sudo systemctl start catstore`, or check {}",
+            "see why with `sudo journalctl -u catstore`, start the server with `sudo systemctl start \
+             catstore`, or check {}",
             self.path.display()
         ))
     }
 }
 
-/// Returns the addresses of the server on this machine, of which the first is the best. `names` are those in its certificate.
+/// Returns the addresses of the server on this machine, of which the first is the best. `names` are those in
+/// its certificate.
 fn own_addresses(variables: &Variables, names: &[String], port: u16) -> Result<Vec<String>> {
     let host = match variables.get("CATSTORE_HOST") {
         Some(host) if !is_wildcard(host) => host_of(host),

@@ -85,8 +85,8 @@ pub enum CliCommand {
     List(list::Args),
     /// Show keys and bytes by prefix, and the largest keys
     ///
-    /// Groups the keys of a database at the first `:` or `/` after PREFIX. Together with the unfinished uploads, the sizes
-    /// add up to that of the database.
+    /// Groups the keys of a database at the first `:` or `/` after PREFIX. Together with the unfinished
+    /// uploads, the sizes add up to that of the database.
     Du(usage::Args),
     /// List or abort the unfinished uploads of a database
     ///
@@ -140,21 +140,23 @@ pub enum CliCommand {
     Backup(backup::Args),
     /// Show when keys were created, changed and deleted
     ///
-    /// Reads the repository of `catstore backup --follow`. The chart counts each key once for every transaction that wrote
-    /// it. Expiry, eviction and migration do not count. The times are valid for `catstore undo`.
+    /// Reads the repository of `catstore backup --follow`. The chart counts each key once for every
+    /// transaction that wrote it. Expiry, eviction and migration do not count. The times are valid for
+    /// `catstore undo`.
     History(history::Args),
     /// Restore keys from a backup, or as they were at any moment
     Restore(restore::Args),
     /// Revert the writes of a period, and keep later ones
     ///
-    /// Compares each selected key before the period, after it and now, shows what it would do, and asks. Applications can
-    /// keep writing. A key or an element that has changed again is a conflict, and is left alone. The exit code is then 1.
+    /// Compares each selected key before the period, after it and now, shows what it would do, and asks.
+    /// Applications can keep writing. A key or an element that has changed again is a conflict, and is left
+    /// alone. The exit code is then 1.
     Undo(undo::Args),
     /// Copy the keys of Redis or Valkey, from a server or its files
     ///
-    /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without downtime, run
-    /// it with --follow, and then run `catstore import cut-over`. Whatever cannot be imported is reported on standard error.
-    /// The exit code is then 4.
+    /// Copies a snapshot of every database, and replaces existing keys with the same names. To move without
+    /// downtime, run it with --follow, and then run `catstore import cut-over`. Whatever cannot be imported
+    /// is reported on standard error. The exit code is then 4.
     Import(import::Args),
     /// Write the keys to an RDB file that Redis and Valkey load
     Export(backup::ExportArgs),

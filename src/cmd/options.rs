@@ -174,8 +174,8 @@ impl AuthArgs {
 }
 
 impl ClientArgs {
-    /// Returns the options with which a recommended command reaches the same cluster, each after a space. It leaves out those
-    /// that the environment supplies, as it does in a container.
+    /// Returns the options with which a recommended command reaches the same cluster, each after a space. It
+    /// leaves out those that the environment supplies, as it does in a container.
     pub fn as_options(&self) -> String {
         let text_of = |path: &Option<PathBuf>| {
             path.as_deref().map(Path::to_string_lossy).unwrap_or_default().into_owned()
@@ -237,7 +237,8 @@ impl ClientArgs {
         connect_with(&self.master, &self.token, |builder| builder.cross_check(PATIENT_CROSS_CHECK))
     }
 
-    /// Like [`ClientArgs::connect_patiently`], but soon gives up on a node that cannot serve yet, and returns its reason.
+    /// Like [`ClientArgs::connect_patiently`], but soon gives up on a node that cannot serve yet, and returns
+    /// its reason.
     pub fn connect_promptly(&self) -> Result<Client> {
         const STARTUP_WAIT: Duration = Duration::from_secs(2);
         connect_with(&self.master, &self.token, |builder| {
@@ -325,7 +326,8 @@ fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
 }
 
 impl NodeArgs {
-    /// Warns if `data` is a new default directory, and this `role` has run on another port. Its keys would seem to be gone.
+    /// Warns if `data` is a new default directory, and this `role` has run on another port. Its keys would
+    /// seem to be gone.
     pub fn warn_of_other_stores(&self, role: &str, data: &Path) {
         let is_default = self.data.as_ref().is_none_or(|path| path.as_os_str().is_empty());
         if !is_default || data.exists() {
@@ -336,7 +338,8 @@ impl NodeArgs {
             |entry: &std::fs::DirEntry| entry.file_name().to_string_lossy().starts_with(&format!("{role}-"));
         if let Some(other) = siblings.flatten().filter(has_role).map(|entry| entry.path()).min() {
             log::warn!(
-                "creating a new, empty store in {}, because each port has its own directory; to use the earlier store, add --data {}",
+                "creating a new, empty store in {}, because each port has its own directory; to use the \
+                 earlier store, add --data {}",
                 data.display(),
                 other.display()
             );

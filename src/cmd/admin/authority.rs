@@ -19,7 +19,8 @@ use time::{Duration, OffsetDateTime};
 const BUNDLE_FILE: &str = "catstore-ca.pem";
 const KEY_FILE: &str = "catstore-ca.key";
 const PUBLIC_MODE: u32 = 0o644;
-/// Starts a line after the key with a name for every certificate. The key is the one file that an issuer is sure to have.
+/// Starts a line after the key with a name for every certificate. The key is the one file that an issuer is
+/// sure to have.
 const SHARED_NAME: &str = "Shared name: ";
 /// A certificate lists these after its own name, and before the shared ones.
 const LOOPBACK: [&str; 2] = ["localhost", "127.0.0.1"];
@@ -116,7 +117,8 @@ impl Request<'_> {
     fn signer(&self, key: &str, bundle: &str) -> Result<KeyPair> {
         let refusal = |problem: &str| {
             Error::new(ErrorCode::Conflict, format!("{} {problem}", self.path(KEY_FILE).display())).hint(
-                "run this command in the directory that has the CA's key; to replace the CA on every node and client, add --new-ca",
+                "run this command in the directory that has the CA's key; to replace the CA on every node \
+                 and client, add --new-ca",
             )
         };
         if key.is_empty() {

@@ -57,13 +57,15 @@ pub struct CommonArgs {
 /// Arguments of `catstore database create`.
 #[derive(Debug, clap::Args)]
 pub struct CreateArgs {
-    /// Name of the database, such as that of its application. NAME/1 to NAME/15 are further numbers for the tokens of NAME
+    /// Name of the database, such as that of its application. NAME/1 to NAME/15 are further numbers for the
+    /// tokens of NAME
     #[arg(value_name = "NAME", value_parser = parse_database_name)]
     name: String,
     /// Reject writes once the keys and values have this size, such as 10GiB
     #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
     max_size: Option<Limit>,
-    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those
+    /// with a TTL (volatile-lru)
     #[arg(long, requires = "max_size", value_name = "POLICY", value_parser = parse_eviction)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
     evict: Option<Eviction>,
@@ -83,14 +85,15 @@ pub struct ApplyArgs {
     /// Name of the database. NAME/1 to NAME/15 are further numbers for the tokens of NAME
     #[arg(value_name = "NAME", value_parser = parse_database_name)]
     name: String,
-    /// File of its tokens: one on each line, optionally after `read`. A token that has left the file is revoked [default: no
-    /// token changes]
+    /// File of its tokens: one on each line, optionally after `read`. A token that has left the file is
+    /// revoked [default: no token changes]
     #[arg(long, value_name = "FILE")]
     tokens: Option<PathBuf>,
     /// Reject writes once the keys and values have this size, such as 10GiB [default: none]
     #[arg(long, value_name = "BYTES", value_parser = parse_limit)]
     max_size: Option<Limit>,
-    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    /// At the limit, delete the least recently used keys instead: any (allkeys-lru, the default), or those
+    /// with a TTL (volatile-lru)
     #[arg(long, requires = "max_size", value_name = "POLICY", value_parser = parse_eviction)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
     evict: Option<Eviction>,
@@ -123,7 +126,8 @@ pub struct SetArgs {
     /// Limit the size of its keys and values, or remove the limit
     #[arg(long, value_name = "BYTES|none", value_parser = parse_limit, group = "setting")]
     max_size: Option<Limit>,
-    /// At the limit, delete the least recently used keys: any (allkeys-lru, the default), or those with a TTL (volatile-lru)
+    /// At the limit, delete the least recently used keys: any (allkeys-lru, the default), or those with a TTL
+    /// (volatile-lru)
     #[arg(long, group = "setting", value_name = "POLICY", value_parser = parse_eviction)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "allkeys-lru")]
     evict: Option<Eviction>,
@@ -283,7 +287,8 @@ impl CommonArgs {
         }
         if !issued.has_token_file {
             output::eprint_line(
-                "warning: the cluster has no token file, so a client without a token is an admin of every database; see \
+                "warning: the cluster has no token file, so a client without a token is an admin of every \
+                 database; see \
                  `catstore token --help`",
             );
         }
@@ -504,7 +509,11 @@ fn describe_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Vec
             }
             (Eviction::Volatile, 0) => format!("at {limit}, any key with a TTL may be deleted"),
             (Eviction::Volatile, _) => {
-                format!("up to {} of keys with a TTL will be deleted now; if there are fewer, writes will fail with OOM", text::format_bytes(excess))
+                format!(
+                    "up to {} of keys with a TTL will be deleted now; if there are fewer, writes will \
+                    fail with OOM",
+                    text::format_bytes(excess)
+                )
             }
             (Eviction::Off, 0) => format!("at {limit}, writes will fail with OOM"),
             (Eviction::Off, _) => {

@@ -22,7 +22,8 @@ const STALE_QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A survivor without a quorum may not know whether its group is archived.
-const BACKUP_WARNING: &str = "if you have a continuous backup, stop the group's applications first: restoring the lost writes \
+const BACKUP_WARNING: &str = "if you have a continuous backup, stop the group's applications first: \
+    restoring the lost writes \
                               afterwards would overwrite newer ones";
 
 /// Arguments of `catstore clear`.
@@ -223,7 +224,8 @@ impl PromoteArgs {
         self.print(&done, format!("group {} is available again, with the data of {label}", done.group))?;
         if has_backup {
             output::eprint_line(
-                "before you start the applications, run `catstore restore list`, which says whether the backup has later \
+                "before you start the applications, run `catstore restore list`, which says whether the \
+                 backup has later \
                  writes, and how to bring them back",
             );
         }
@@ -280,7 +282,8 @@ impl PromoteArgs {
 
     fn nothing_changed(&self) -> Error {
         Error::new(ErrorCode::Conflict, "nothing was changed").hint(format!(
-            "start the other members with their data if you can, which loses nothing, or run `catstore promote {} --accept-data-loss`",
+            "start the other members with their data if you can, which loses nothing, or run `catstore \
+             promote {} --accept-data-loss`",
             self.member
         ))
     }

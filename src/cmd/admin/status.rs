@@ -272,14 +272,13 @@ pub fn fetch(client: &Client) -> Result<MasterStatus> {
         let mut errors = replies.into_iter().filter_map(Result::err);
         let view = client.cached_view();
         let has_servers = view.groups.iter().flat_map(|group| &group.members).any(|member| member.server);
-        let advise = |error: Error| {
-            match error.code() {
+        let advise = |error: Error| match error.code() {
             ErrorCode::Starting if has_servers && addresses.len() > 1 => error.hint(
-                "if this lasts, see the logs of the servers; if a majority of them has lost its data or was rolled back, \
+                "if this lasts, see the logs of the servers; if a majority of them has lost its data or was \
+                 rolled back, \
                  run `catstore promote NAME` with the name of the most recent one",
             ),
             _ => error,
-        }
         };
         return Err(errors.find(|error| error.code() != ErrorCode::Unreachable).map(advise).unwrap_or_else(|| {
             let detail = format!(
@@ -808,7 +807,8 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
     if worker.entry.address.is_empty() {
         let mode = if worker.entry.server { "server" } else { "worker" };
         text += &format!(
-            "{label} was on {} in the original cluster: start a {mode} on its volume with --from-cluster, or, once its group has a quorum, run `catstore drain {argument}`\n",
+            "{label} was on {} in the original cluster: start a {mode} on its volume with --from-cluster, \
+             or, once its group has a quorum, run `catstore drain {argument}`\n",
             worker.entry.location.host
         );
     } else if let Some(absence) = &worker.absence {

@@ -53,14 +53,15 @@ struct TlsArgs {
     /// Token file of the cluster. The CA and the certificates are next to it
     #[arg(long, value_name = "FILE", default_value = "catstore-token")]
     file: PathBuf,
-    /// Add these names to every certificate, now and later: a name that all nodes share, or a wildcard such as *.db.example.com
+    /// Add these names to every certificate, now and later: a name that all nodes share, or a wildcard such
+    /// as *.db.example.com
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_shared_name)]
     san: Vec<String>,
     /// Remove names that --san has added. Otherwise, a renewed certificate keeps all its names
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = parse_shared_name)]
     drop_san: Vec<String>,
-    /// Replace catstore-ca.key with a new CA, and add that to catstore-ca.pem. Install that file on every node and client
-    /// before the new certificates
+    /// Replace catstore-ca.key with a new CA, and add that to catstore-ca.pem. Install that file on every
+    /// node and client before the new certificates
     #[arg(long)]
     new_ca: bool,
 }

@@ -19,7 +19,8 @@ fn hint_at_pattern(prefix: &[u8]) {
         let pattern = text::shell_quote(&text::escape(prefix));
         let start = text::shell_quote(&text::escape(fixed_prefix(prefix)));
         output::eprint_line(format!(
-            "no key starts with {pattern}: a prefix has no wildcards; try the prefix {start}, or `catstore du --pattern {pattern}`"
+            "no key starts with {pattern}: a prefix has no wildcards; try the prefix {start}, or `catstore \
+             du --pattern {pattern}`"
         ));
     }
 }

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// The default distance from the Sentinel port to its data port. Servers on one host often have consecutive Sentinel ports.
+/// The default distance from the Sentinel port to its data port. Servers on one host often have consecutive
+/// Sentinel ports.
 const SENTINEL_DATA_OFFSET: u16 = 100;
 
 /// The free disk space, in bytes, below which a master rejects changes. A LevelDB compaction writes four
@@ -70,8 +71,8 @@ pub struct MasterArgs {
     #[arg(value_delimiter = ',', value_parser = parse_address)]
     join: Vec<String>,
     /// Comma-separated addresses of the cluster's nodes. A master with an empty data directory does not create a
-    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits. If it is in the list itself, it
-    /// waits for all of them, as a server waits for its --peers
+    /// cluster if one of them belongs to one already; it rejoins that cluster, or exits. If it is in the list
+    /// itself, it waits for all of them, as a server waits for its --peers
     #[arg(
         long,
         value_name = "ADDR,…",
@@ -165,7 +166,8 @@ struct StoreArgs {
     #[arg(long, value_name = "BYTES", env = "CATSTORE_MAX_VALUE", default_value = "1TiB")]
     #[arg(value_parser = parse_size)]
     max_value: usize,
-    /// Reject new data when free disk space falls below this size [default: 1GiB, or a fifth of the volume if that is less]
+    /// Reject new data when free disk space falls below this size [default: 1GiB, or a fifth of the volume if
+    /// that is less]
     #[arg(long, value_name = "BYTES", env = "CATSTORE_RESERVE", value_parser = parse_size)]
     reserve: Option<usize>,
     /// Retain changes for this long, so that watchers can resume

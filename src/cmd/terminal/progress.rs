@@ -66,8 +66,8 @@ pub fn format_migration(status: &MigrationStatus) -> String {
     format!("migration {id}: group {from} to {to}, {}: {progress}{suffix}", status.subject)
 }
 
-/// Repeats `attempt` for as long as the cluster is unreachable, unavailable or degraded, and says why. Fails with any other
-/// error, such as that of a wrong token.
+/// Repeats `attempt` for as long as the cluster is unreachable, unavailable or degraded, and says why. Fails
+/// with any other error, such as that of a wrong token.
 pub fn wait_for_cluster<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
     let mut next_report = Instant::now();
     loop {

@@ -21,8 +21,8 @@ pub fn shutdown_flag() -> Result<Arc<AtomicBool>> {
     Ok(raised)
 }
 
-/// Removes the file or the directory at `path` when a termination signal arrives. The signal is then re-raised, so that a
-/// calling shell sees it and stops its loop or script.
+/// Removes the file or the directory at `path` when a termination signal arrives. The signal is then
+/// re-raised, so that a calling shell sees it and stops its loop or script.
 pub fn remove_on_signal(path: &Path) -> Result<()> {
     let path = path.to_owned();
     exit_after(move || {
@@ -31,7 +31,8 @@ pub fn remove_on_signal(path: &Path) -> Result<()> {
     })
 }
 
-/// Lets a termination signal end a command that may wait for a long time, even if it is the first process of a container.
+/// Lets a termination signal end a command that may wait for a long time, even if it is the first process of
+/// a container.
 pub fn exit_on_signal() -> Result<()> {
     exit_after(|| {})
 }

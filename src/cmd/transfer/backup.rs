@@ -1,4 +1,5 @@
-//! `catstore backup` writes all keys to an archive or follows them into a repository, and `catstore export` to an RDB file.
+//! `catstore backup` writes all keys to an archive or follows them into a repository, and `catstore export`
+//! to an RDB file.
 
 use super::destination::family;
 use crate::access::Databases;
@@ -40,8 +41,8 @@ pub struct Args {
     /// Back up only keys with this prefix, in every database
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: OsString,
-    /// Keep archiving every write to this directory or s3://BUCKET/PREFIX, so that any moment can be restored. S3 takes the usual
-    /// AWS_* variables, and the keys of a profile
+    /// Keep archiving every write to this directory or s3://BUCKET/PREFIX, so that any moment can be
+    /// restored. S3 takes the usual AWS_* variables, and the keys of a profile
     #[arg(long, value_name = "REPOSITORY", conflicts_with_all = ["file", "prefix"])]
     follow: Option<PathBuf>,
     /// With --follow, how far back moments stay restorable [default: as the repository records, or 7d for a new one]
@@ -110,7 +111,8 @@ impl Args {
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
         let stop = signals::shutdown_flag()?;
-        // It waits for the cluster itself, because a supervisor that restarts it would wait longer each time, up to minutes.
+        // It waits for the cluster itself, because a supervisor that restarts it would wait longer each time,
+        // up to minutes.
         progress::wait_for_cluster(|| match self.archive(repository, &stop) {
             outcome if stop.load(Ordering::Relaxed) => Ok(outcome),
             outcome => outcome.map(Ok),

@@ -1,7 +1,7 @@
 //! Looks at a cluster, and prepares it for the keys of a restore or an import.
 //!
-//! Both first collect their *concerns*: sentences that say what would be lost or endangered. If there are any, the operator is
-//! asked once, before anything is changed.
+//! Both first collect their *concerns*: sentences that say what would be lost or endangered. If there are
+//! any, the operator is asked once, before anything is changed.
 
 use crate::access::{Databases, Numbering};
 use crate::api::{
@@ -26,7 +26,8 @@ const NEGLIGIBLE_BYTES: u64 = 1 << 20;
 // Whoever runs a restore or an import. A doc comment would become the help of the command.
 #[derive(Debug, clap::Args)]
 pub struct Operator {
-    /// Do not ask before replacing data, filling a disk, or writing to a database with another name, other tokens or eviction
+    /// Do not ask before replacing data, filling a disk, or writing to a database with another name, other
+    /// tokens or eviction
     #[arg(short, long)]
     pub yes: bool,
     /// The warnings that have been printed.
@@ -184,8 +185,9 @@ impl<'a> Destination<'a> {
         Ok(owners)
     }
 
-    /// Returns a concern for each of the `databases` in which keys would reach another application. `source` has the settings
-    /// that they had. It is `None` if the operator has chosen the database, so that only eviction is a concern.
+    /// Returns a concern for each of the `databases` in which keys would reach another application. `source`
+    /// has the settings that they had. It is `None` if the operator has chosen the database, so that only
+    /// eviction is a concern.
     pub fn find_mismatches(
         &self,
         databases: impl Iterator<Item = u8>,
@@ -284,7 +286,8 @@ impl<'a> Destination<'a> {
             Err(error) if !was_spread && (!self.is_admin || error.is_transient()) => return Ok(()),
             Err(error) => {
                 return Err(error.context("cannot gather database 0").hint(
-                    "as an admin, run `catstore database set 0` with --whole or --spread; or use --db 0 --into-db DATABASE",
+                    "as an admin, run `catstore database set 0` with --whole or --spread; or use --db 0 \
+                     --into-db DATABASE",
                 ));
             }
         }
@@ -295,8 +298,8 @@ impl<'a> Destination<'a> {
         self.client.cluster().map(drop)
     }
 
-    /// Moves the empty `databases` into one group, and keeps them there while `lock` runs. A pin of the operator is kept.
-    /// If this process dies, the masters remove its pins.
+    /// Moves the empty `databases` into one group, and keeps them there while `lock` runs. A pin of the
+    /// operator is kept. If this process dies, the masters remove its pins.
     pub fn gather(&self, databases: Databases, lock: &mut dyn FnMut() -> Result<()>) -> Result<()> {
         let view = self.client.cluster()?;
         let pinned = databases.iter().find_map(|number| self.settings.of(number).pinned_to);

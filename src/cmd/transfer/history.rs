@@ -25,7 +25,8 @@ const BAR_WIDTH: u64 = 10;
 const SURROUNDINGS_MS: u64 = 60_000;
 /// How long to look for a cluster that is not needed, because the repository is given.
 const OPTIONAL_CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
-const BEFORE_RESTORE_NOTE: &str = "this was before the cluster was restored, so it cannot be undone; a restore with --at brings keys back\n";
+const BEFORE_RESTORE_NOTE: &str = "this was before the cluster was restored, so it cannot be undone; a \
+    restore with --at brings keys back\n";
 
 /// Arguments of `catstore history`.
 #[derive(Debug, clap::Args)]
@@ -191,7 +192,8 @@ impl Args {
         let restore = format!("{} --at {time} --db", self.command_line("restore"));
         if let Some(name) = &flush.dropped_name {
             return format!(
-                "{time}: a drop removed {keys} of database {name}\n  to get them back: {restore} {name} --into-db {name}\n"
+                "{time}: a drop removed {keys} of database {name}\n  to get them back: {restore} {name} \
+                 --into-db {name}\n"
             );
         }
         let note = if self.prefix().is_empty() { "" } else { "; they are not counted above" };

@@ -48,7 +48,8 @@ pub struct Args {
     /// Import only this database of the source [default: that in the URL, or all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
-    /// Store the keys in this database. Without --db, number N of the source becomes DATABASE/N, which is created if necessary
+    /// Store the keys in this database. Without --db, number N of the source becomes DATABASE/N, which is
+    /// created if necessary
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     into_db: Option<String>,
     /// Import only keys that match this glob-style pattern
@@ -69,7 +70,8 @@ pub struct Args {
 enum Verb {
     /// Complete a live import, and move the writes to catstore
     ///
-    /// Makes the server reject writes, waits for the last of them, compares a sample of keys, and unlocks the databases.
+    /// Makes the server reject writes, waits for the last of them, compares a sample of keys, and unlocks the
+    /// databases.
     CutOver(CutOverArgs),
     /// End a live import without a cut-over, and keep the keys as they are
     Unlock(UnlockArgs),

@@ -34,7 +34,8 @@ use time::format_description::well_known::Rfc3339;
 pub struct Args {
     #[command(subcommand)]
     verb: Option<Verb>,
-    /// Archive to read, which may be compressed with gzip, or the repository of a continuous backup; `-` is standard input
+    /// Archive to read, which may be compressed with gzip, or the repository of a continuous backup; `-` is
+    /// standard input
     /// [default: the cluster's repository with --at, or else standard input]
     #[arg(value_name = "FILE|REPOSITORY")]
     file: Option<PathBuf>,
@@ -53,7 +54,8 @@ pub struct Args {
     /// Restore only the keys that this group had in the backup
     #[arg(long, value_name = "GROUP")]
     group: Option<String>,
-    /// Restore only the database with this name or number in the backup. A name includes its sub-databases [default: all of them]
+    /// Restore only the database with this name or number in the backup. A name includes its sub-databases
+    /// [default: all of them]
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     db: Option<String>,
     /// Restore its keys into this database of the cluster, which is created if the name is new
@@ -428,7 +430,8 @@ fn dry_run_summary(restored: &Restored, options: &RestoreOptions<'_>) -> String 
     line
 }
 
-/// Returns whether the database `name` of this cluster's backup has lost a number since, which another application may have by now.
+/// Returns whether the database `name` of this cluster's backup has lost a number since, which another
+/// application may have by now.
 fn has_other_numbers(
     client: &Client,
     name: &str,

@@ -19,9 +19,11 @@ use crate::transfer::overlap::{Consent, Overlap, OverlapFinder};
 use crate::transfer::restore::{Action, BackupReader, Outline, RestoreOptions, Restored, Sink, Writer};
 use std::collections::BTreeMap;
 
-const LIVE_ADVICE: &str = "`catstore undo` reverts a mistake and keeps later writes; --db DATABASE --into-db NAME restores into \
+const LIVE_ADVICE: &str = "`catstore undo` reverts a mistake and keeps later writes; --db DATABASE \
+    --into-db NAME restores into \
                            another database; --if-absent keeps the keys that exist";
-const AWAITING_ADVICE: &str = "a cluster that awaits a restore opens with the state of one moment; to add to what it has \
+const AWAITING_ADVICE: &str = "a cluster that awaits a restore opens with the state of one moment; to add \
+    to what it has \
                                instead, pass --if-absent --open";
 
 /// A restore that has not looked at its cluster yet.

@@ -129,7 +129,8 @@ pub(super) fn describe_omissions(omissions: Omissions, restore: &str) -> String 
             &format!("undo does not revert {evictions}; raise the limit, and run: {restore} --if-absent\n");
     }
     if omissions.has_library_changes {
-        text += "undo does not revert the changes of libraries; load them again with FUNCTION LOAD, or use `catstore restore`\n";
+        text += "undo does not revert the changes of libraries; load them again with FUNCTION LOAD, or use \
+            `catstore restore`\n";
     }
     text
 }

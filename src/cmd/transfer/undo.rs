@@ -26,9 +26,11 @@ use std::path::PathBuf;
 /// The number of groups of conflicts that are shown before the question.
 const PREVIEWED_GROUPS: usize = 15;
 
-const CAUTION: &str = "Undo reverts every selected write, good ones too, key by key. It can split a transaction, a RENAME or a job.\n";
+const CAUTION: &str = "Undo reverts every selected write, good ones too, key by key. It can split a \
+    transaction, a RENAME or a job.\n";
 /// The deletion of an absent key is not a write, so the log has no trace of it.
-const RESTORE_CAUTION: &str = "A key also returns if the application has tried to delete it while it was missing, for example after a \
+const RESTORE_CAUTION: &str = "A key also returns if the application has tried to delete it while it was \
+    missing, for example after a \
                                logout or a finished job.\n";
 const KINDS: [(&str, Kind); 3] =
     [("created", Kind::Created), ("changed", Kind::Changed), ("deleted", Kind::Deleted)];
@@ -57,11 +59,13 @@ pub struct Args {
     /// Revert only this field of hashes, or this member of sets and sorted sets; repeatable
     #[arg(long, value_name = "FIELD")]
     field: Vec<OsString>,
-    /// Revert only keys, or with --field only fields, that were created, changed or deleted. A deleted key returns as it was just before
+    /// Revert only keys, or with --field only fields, that were created, changed or deleted. A deleted key
+    /// returns as it was just before
     #[arg(long, value_name = "created|changed|deleted", value_parser = parse_kind)]
     only: Option<Kind>,
     /// Put back what the flush with this ID removed; `catstore history` lists the flushes
-    #[arg(long, value_name = "ID", value_parser = parse_id, conflicts_with_all = ["from", "to", "field", "only", "run"])]
+    #[arg(long, value_name = "ID", value_parser = parse_id)]
+    #[arg(conflicts_with_all = ["from", "to", "field", "only", "run"])]
     flush: Option<u64>,
     /// Also add the missing elements to hashes, sets and sorted sets that have been created again
     #[arg(long, conflicts_with_all = ["field", "run"])]
@@ -278,11 +282,13 @@ impl Args {
         let prefix = if database.starts_with(char::is_alphabetic) { "" } else { "db" };
         let copy = format!("{prefix}{}-before", database.replace('/', "-"));
         format!(
-            "{queue} may be a queue, and undo cannot put its jobs back. To run them, restore that moment into another database,\n\
+            "{queue} may be a queue, and undo cannot put its jobs back. To run them, restore that moment \
+             into another database,\n\
              and start a second worker on the URL that the first command prints:\n  \
              catstore database create {copy}{}\n  \
              {} --at {} --db {database} --into-db {copy}\n\
-             Do that instead of this undo, which can mix up old and new jobs, and run some twice. For keys that are not part\n\
+             Do that instead of this undo, which can mix up old and new jobs, and run some twice. For keys \
+             that are not part\n\
              of the queue, such as sessions, repeat this undo with --prefix PREFIX.\n",
             self.client.as_options(),
             self.command_line("restore"),
@@ -290,7 +296,8 @@ impl Args {
         )
     }
 
-    /// Prints `text`, the conflicts, the `advice`, and the command that reverts the `run`. Fails if there are conflicts.
+    /// Prints `text`, the conflicts, the `advice`, and the command that reverts the `run`. Fails if there are
+    /// conflicts.
     fn finish(&self, text: &str, report: &Report, advice: &str, run: Option<u64>) -> Result<()> {
         let printed = if self.json {
             output::write_json(&Summary { run: run.map(format_id), dry_run: self.dry_run, report })
