@@ -5,8 +5,8 @@
 //! 1. If any peer belongs to a cluster, the server joins it.
 //! 2. If every listed peer has opened its directory and found it empty, the server *promises* itself to a new cluster,
 //!    whose ID is derived from the UUIDs of all those directories. A server promises only between its attempts to join.
-//! 3. The first peer in the list creates that cluster once every peer has made the same promise. If the cluster is to be a
-//!    copy of another one, the peer with the newest topology of the original does.
+//! 3. The first peer in the list creates that cluster once every peer has made the same promise. If the
+//!    cluster is to be a copy of another one, the peer with the newest topology of the original does.
 //!
 //! A peer that does not answer never counts as empty. Neither does one that a member of a cluster has contacted
 //! recently, which covers the members that are not in the list. See `docs/decisions/bootstrap.md`.
@@ -152,8 +152,9 @@ pub fn decide(own_address: &str, peers: &[String], answers: &[Answer]) -> Decisi
     }
 }
 
-/// Turns the ID of a `new` cluster into that of a *successor*, which takes the place of the `lost` one. Its first half is
-/// derived from `lost`, so `--cluster-id` stays valid. The IDs differ, so a lost server that returns is still a stranger.
+/// Turns the ID of a `new` cluster into that of a *successor*, which takes the place of the `lost` one. Its
+/// first half is derived from `lost`, so `--cluster-id` stays valid. The IDs differ, so a lost server that
+/// returns is still a stranger.
 pub fn successor_id(lost: &str, new: &str) -> String {
     let half = new.len() / 2;
     blake3::hash(lost.as_bytes()).to_hex().chars().take(half).chain(new.chars().skip(half)).collect()
@@ -177,7 +178,8 @@ pub fn errors_in<'a>(answers: impl IntoIterator<Item = &'a Answer>) -> Vec<&'a E
     answers.into_iter().filter_map(|(_, answer)| answer.as_ref().err()).collect()
 }
 
-/// Describes the wait of a node whose `--cluster-id` is `pinned`, if none of `answers` is from a member of that cluster.
+/// Describes the wait of a node whose `--cluster-id` is `pinned`, if none of `answers` is from a member of
+/// that cluster.
 pub fn wait_for_pinned(pinned: &str, answers: &[Answer]) -> Wait {
     if let Some((address, cluster, _)) = members(answers).next() {
         let detail =

@@ -1,7 +1,7 @@
 //! Spreads the leaders of the groups over the hosts, because a leader does more work than its followers.
 //!
-//! Each leader evaluates [`better_leaders`] on the view that the masters report, so they agree on who gives way. Whether a
-//! candidate is healthy enough is for the group to decide.
+//! Each leader evaluates [`better_leaders`] on the view that the masters report, so they agree on who gives
+//! way. Whether a candidate is healthy enough is for the group to decide.
 
 use crate::api::{ClusterView, MemberView};
 use std::collections::BTreeMap;
@@ -38,8 +38,8 @@ mod tests {
     use super::*;
     use crate::api::{GroupView, Location};
 
-    /// Lets all groups follow the advice at once, and returns the hosts of their leaders. Each group is given by the hosts
-    /// of its members, starting with the leader.
+    /// Lets all groups follow the advice at once, and returns the hosts of their leaders. Each group is given
+    /// by the hosts of its members, starting with the leader.
     fn spread(groups: &[&str]) -> String {
         let mut view = ClusterView::default();
         for (id, hosts) in (0..).step_by(3).zip(groups) {

@@ -114,8 +114,8 @@ pub fn group_status(
     }
 }
 
-/// Marks the `groups` whose requests keep failing on a node, or whose leader holds them back, whatever their members say.
-/// `own_failures` are those of the clients of this master.
+/// Marks the `groups` whose requests keep failing on a node, or whose leader holds them back, whatever their
+/// members say. `own_failures` are those of the clients of this master.
 pub fn add_outcomes(groups: &mut [GroupStatus], workers: &[WorkerStatus], own_failures: &[FailingRequests]) {
     let describe = |node: &str, failing: &FailingRequests| {
         format!(
@@ -153,8 +153,8 @@ pub fn add_outcomes(groups: &mut [GroupStatus], workers: &[WorkerStatus], own_fa
     }
 }
 
-/// Returns the zones and hosts whose loss would leave no majority of `voters` among the `live` ones. A host in such a zone
-/// is omitted. The result is empty if there is no majority to lose.
+/// Returns the zones and hosts whose loss would leave no majority of `voters` among the `live` ones. A host
+/// in such a zone is omitted. The result is empty if there is no majority to lose.
 pub fn critical_domains(live: Vec<&Location>, voters: usize) -> Vec<String> {
     let is_critical = |lost: usize| 2 * live.len() > voters && 2 * (live.len() - lost) <= voters;
     let domain = |location: &&Location| {
@@ -390,7 +390,8 @@ impl Assessment<'_> {
         (state, if problems.is_empty() { summary } else { format!("{summary} ({problems})") })
     }
 
-    /// Returns how the group regains its quorum without a loss, and the condition under which to promote a member instead.
+    /// Returns how the group regains its quorum without a loss, and the condition under which to promote a
+    /// member instead.
     fn ways_to_a_quorum(&self) -> (String, &'static str) {
         let absent = self.members.iter().copied().filter(|member| member.alive == Some(false));
         let (empty, others): (Vec<&WorkerStatus>, Vec<&WorkerStatus>) =
@@ -496,8 +497,8 @@ mod tests {
     use crate::api::NodeEntry;
     use crate::api::{MemberView, RaftRole, SnapshotProgress};
 
-    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`, `copying`, `full`, `deaf` or a
-    /// worker state such as `closed`.
+    /// Builds a member whose log ends at `last_index`. `condition` is `up`, `down`, `silent`, `new`,
+    /// `copying`, `full`, `deaf` or a worker state such as `closed`.
     fn member(index: u32, condition: &str, last_index: u64) -> WorkerStatus {
         let state = serde_json::from_value(condition.into()).unwrap_or(NodeState::Open);
         let snapshot = (condition == "copying").then(SnapshotProgress::default);
@@ -700,7 +701,8 @@ mod tests {
         for report in members.iter_mut().filter_map(|member| member.report.as_mut()) {
             report.last_write_ms = Some(1000 * report.last_index);
         }
-        let own = "worker 1 has the writes up to 1970-01-01T00:00:10.000Z (42 seconds ago), and any later ones may be lost";
+        let own = "worker 1 has the writes up to 1970-01-01T00:00:10.000Z (42 seconds ago), and any later \
+            ones may be lost";
         assert_eq!(describe_promotion_loss(1, &members[1..], 52_000), own);
         assert_eq!(
             describe_promotion_loss(1, &members, 52_000),

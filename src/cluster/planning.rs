@@ -4,8 +4,9 @@
 //! migrations as switched or done, starts new ones, and removes the members of drained groups. [`plan`]
 //! previews the migrations without starting them.
 //!
-//! Both fill in a `draft` of the cluster, first with the operator's `orders`, which always apply, and then with the moves
-//! that `balance` the groups. Those need an occasion: a new group, `catstore rebalance`, or a disk that is 75% full.
+//! Both fill in a `draft` of the cluster, first with the operator's `orders`, which always apply, and then
+//! with the moves that `balance` the groups. Those need an occasion: a new group, `catstore rebalance`, or a
+//! disk that is 75% full.
 //!
 //! # Invariants
 //!
@@ -172,7 +173,8 @@ pub(super) fn migration_update(task: &MigrationTask, reports: &Reports) -> Optio
     Some(TopologyCommand::MigrationDone { id, aborted: aborted && !received })
 }
 
-/// Returns whether a member of the target has run short of disk space, or the migration takes a database away from its pin.
+/// Returns whether a member of the target has run short of disk space, or the migration takes a database away
+/// from its pin.
 fn must_cancel(topology: &Topology, reports: &Reports, task: &MigrationTask) -> bool {
     let must_stay = |(database, settings): (&u8, &DatabaseSettings)| {
         settings.pinned_to == Some(task.from) && task.slots.overlaps(&database_slots(*database))
@@ -356,8 +358,8 @@ pub fn check_drain(topology: &Topology, reports: &Reports, group: u32) -> Result
     Ok(())
 }
 
-/// Ranks the groups for a new database: by their free bytes, less the share of their capacity that they have filled, which
-/// tells groups on one volume apart. Groups that cannot receive data now are omitted.
+/// Ranks the groups for a new database: by their free bytes, less the share of their capacity that they have
+/// filled, which tells groups on one volume apart. Groups that cannot receive data now are omitted.
 pub fn room_by_group(topology: &Topology, reports: &Reports) -> BTreeMap<u32, u64> {
     let draft = Draft::new(topology, reports, false);
     let room = |id: u32| {

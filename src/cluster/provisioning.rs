@@ -1,5 +1,5 @@
-//! The life of a database, judged by the reports of the groups: which number it gets, when its settings are in effect, and
-//! when it is gone.
+//! The life of a database, judged by the reports of the groups: which number it gets, when its settings are
+//! in effect, and when it is gone.
 //!
 //! Nobody sends a flush to drop a database. Its owners delete its data for as long as the policy in their logs says so,
 //! and the policy of the next owner comes later in the same logs.

@@ -115,7 +115,8 @@ pub fn apply_reports(view: &mut ClusterView, reports: &[&WorkerReport]) {
 }
 
 /// Returns the workers that outvote a replica with the digest `local`, if there are any. They agree with each other,
-/// outnumber the replicas that agree with `local`, and form a quorum, so the group stays available if the replica stops.
+/// outnumber the replicas that agree with `local`, and form a quorum, so the group stays available if the
+/// replica stops.
 ///
 /// `configurations` holds the voters and, during a membership change, the outgoing voters.
 pub fn outvoted_by<D: PartialEq>(

@@ -1,12 +1,12 @@
 //! The cluster as a Redis Cluster client sees it, and the slots for which a node redirects such a client.
 //!
 //! A *shard* is the members of a group that have a cluster port. Its *primary* is the leader or, if that is down or has
-//! no such port, a member that forwards to the leader. The first shard also stands in for the groups that have no cluster
-//! port at all. Every hash slot therefore always has a primary.
+//! no such port, a member that forwards to the leader. The first shard also stands in for the groups that
+//! have no cluster port at all. Every hash slot therefore always has a primary.
 //!
-//! A node redirects a slot once it has had the same live primary for [`SETTLE_TIME`]. By then, that primary has heard the
-//! same news, and does not send the client back. One that no longer hears from a master still knows its own slots, and
-//! never redirects them to another group.
+//! A node redirects a slot once it has had the same live primary for [`SETTLE_TIME`]. By then, that primary
+//! has heard the same news, and does not send the client back. One that no longer hears from a master still
+//! knows its own slots, and never redirects them to another group.
 
 use crate::api::slots::{SlotRange, SlotTable, database_slots};
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet};
@@ -101,7 +101,8 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
-    /// Returns the map that follows this one. `own_slots` are those of the node's replica, which may be ahead of `view`.
+    /// Returns the map that follows this one. `own_slots` are those of the node's replica, which may be ahead
+    /// of `view`.
     pub fn next(
         &self,
         view: &ClusterView,

@@ -1,12 +1,13 @@
 //! Chooses one master for each Redis client that connects to several members of a group.
 //!
-//! StackExchange.Redis writes only to a node that calls itself a master, so any node must do that if it is the only one that
-//! the client knows. But the client takes turns between several masters, which loses the order of its commands. It sends the
-//! same random ID in the handshake of each connection, so the members can tell these cases apart.
+//! StackExchange.Redis writes only to a node that calls itself a master, so any node must do that if it is
+//! the only one that the client knows. But the client takes turns between several masters, which loses the
+//! order of its commands. It sends the same random ID in the handshake of each connection, so the members can
+//! tell these cases apart.
 //!
-//! One connection of a client *claims* the role, with Burns's one-bit algorithm for mutual exclusion. The others are *spares*,
-//! which see a replica. A claim outlasts changes of leader. The client looks for a master only when it connects, so its
-//! connections are closed whenever it does not have exactly one.
+//! One connection of a client *claims* the role, with Burns's one-bit algorithm for mutual exclusion. The
+//! others are *spares*, which see a replica. A claim outlasts changes of leader. The client looks for a
+//! master only when it connects, so its connections are closed whenever it does not have exactly one.
 
 use super::peers::endpoints::{ClaimState, Claims, ClientId};
 use super::{Node, spawn_thread};
@@ -34,8 +35,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Keeps a request within the limit of its channel.
 const CLIENTS_PER_REQUEST: usize = 1 << 16;
-/// A claim yields to a second connection after this many idle seconds. Behind a load balancer, the client may have abandoned
-/// its first connection without the node's noticing.
+/// A claim yields to a second connection after this many idle seconds. Behind a load balancer, the client may
+/// have abandoned its first connection without the node's noticing.
 const MAX_IDLE_SECONDS: u64 = 3;
 /// The same for a client with several addresses. It sends a command at least once a minute.
 const MAX_IDLE_SECONDS_WITH_SPARES: u64 = 180;
@@ -103,8 +104,8 @@ impl Drop for Affinity {
 }
 
 impl Node {
-    /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node is still starting,
-    /// is cut off, or cannot decide in time.
+    /// Decides whether `connection` is the one on which `client` sees a master. Returns `None` if this node
+    /// is still starting, is cut off, or cannot decide in time.
     pub async fn choose_master(&self, client: ClientId, connection: &Arc<Connected>) -> Option<Affinity> {
         let deadline = Instant::now() + HEALTH_TIMEOUT;
         while self.check_serving().is_err() && Instant::now() < deadline {
@@ -129,8 +130,8 @@ impl Node {
     }
 }
 
-/// Makes `connection` a candidate, and returns the address of the node that it loses to. A member that does not answer is
-/// assumed to have no claim, because the client may know no other node.
+/// Makes `connection` a candidate, and returns the address of the node that it loses to. A member that does
+/// not answer is assumed to have no claim, because the client may know no other node.
 async fn claim(node: &Node, client: ClientId, connection: &Arc<Connected>) -> Option<String> {
     let _permit = CANDIDATES.acquire().await;
     {

@@ -1,7 +1,7 @@
 //! Counts the followers that have every acknowledged write on disk, for `WAIT`.
 //!
-//! A majority always has. Only the leader knows about the other voters, so it is polled. A write therefore need not tell
-//! its connection its log index, and the leader keeps no state for those who wait.
+//! A majority always has. Only the leader knows about the other voters, so it is polled. A write therefore
+//! need not tell its connection its log index, and the leader keeps no state for those who wait.
 
 use super::Node;
 use super::peers::endpoints::{Copies, LogProgress};

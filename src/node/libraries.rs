@@ -1,5 +1,5 @@
-//! Completes the changes to libraries of functions that did not reach every group, because a group was unavailable or the
-//! client's node has failed.
+//! Completes the changes to libraries of functions that did not reach every group, because a group was
+//! unavailable or the client's node has failed.
 
 use super::Node;
 use crate::limits::offload;

@@ -72,8 +72,9 @@ pub trait Listener {
 ///
 /// # Errors
 ///
-/// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to another name or
-/// cluster, or the cluster rejects the node. A new worker also fails if no master is reachable.
+/// Fails if the options are invalid, the port or the data directory is unusable, the directory belongs to
+/// another name or cluster, or the cluster rejects the node. A new worker also fails if no master is
+/// reachable.
 pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     let node = &Node::new(options)?;
     raise_open_file_limit();

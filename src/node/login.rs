@@ -34,7 +34,8 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::Starting`] or [`ErrorCode::NotReady`] if the node cannot tell. Clients do not retry after a wrong password.
+    /// [`ErrorCode::Starting`] or [`ErrorCode::NotReady`] if the node cannot tell. Clients do not retry after
+    /// a wrong password.
     pub fn log_in(&self, token: &[u8]) -> Result<Option<(Caller, Login)>> {
         let login = |name, _in_use| Login { token: token.to_vec(), name: Some(name), _in_use };
         if is_database_token(token) {
@@ -50,7 +51,8 @@ impl Node {
             if found.is_none() {
                 // The restore may bring the token back.
                 self.check_restored()?;
-                // The token may be newer than the topology on the disk, and the start includes an attempt to get a newer one.
+                // The token may be newer than the topology on the disk, and the start includes an attempt to
+                // get a newer one.
                 let is_starting = !self.has_started.load(Ordering::Relaxed);
                 if is_starting && self.as_worker().is_some_and(|worker| !worker.has_heard_from_masters()) {
                     return Err(self.public_starting_error(ErrorCode::Starting));

@@ -1,8 +1,8 @@
 //! A running node. It has the role of a master, of a worker, or both, and is then called a server.
 //!
-//! A process has one [`Node`]. Protocol adapters use its [`Router`] for data requests and [`Node::admin`] for everything
-//! else. Other nodes reach it through [`Node::serve_rpc`]. This module does not listen on the network itself: the caller
-//! of [`run`] supplies a [`Listener`].
+//! A process has one [`Node`]. Protocol adapters use its [`Router`] for data requests and [`Node::admin`] for
+//! everything else. Other nodes reach it through [`Node::serve_rpc`]. This module does not listen on the
+//! network itself: the caller of [`run`] supplies a [`Listener`].
 //!
 //! | Module | Responsibility |
 //! |---|---|
@@ -162,7 +162,8 @@ impl Node {
         &self.shared.options
     }
 
-    /// Returns a flag that becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
+    /// Returns a flag that becomes true at shutdown, after leadership was transferred and the listener
+    /// stopped accepting.
     pub fn stopping(&self) -> watch::Receiver<bool> {
         self.shared.stopping.subscribe()
     }
@@ -187,8 +188,8 @@ impl Node {
         self.shared.address()
     }
 
-    /// Succeeds if the node at `address` is healthy. Fails with [`ErrorCode::Unreachable`] if it does not respond within
-    /// `timeout`. Blocks.
+    /// Succeeds if the node at `address` is healthy. Fails with [`ErrorCode::Unreachable`] if it does not
+    /// respond within `timeout`. Blocks.
     pub fn probe(&self, address: &str, timeout: Duration) -> Result<()> {
         self.shared.peers.call::<peers::endpoints::Ready>(address, &(), timeout)
     }

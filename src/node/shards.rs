@@ -1,7 +1,8 @@
 //! Keeps the [`ShardMap`] of a node with a cluster port up to date.
 //!
-//! The masters need seconds to call a worker down, and a client that is redirected to it meanwhile runs out of attempts.
-//! The node therefore probes its own primary, and the others whenever it has named one to a client.
+//! The masters need seconds to call a worker down, and a client that is redirected to it meanwhile runs out
+//! of attempts. The node therefore probes its own primary, and the others whenever it has named one to a
+//! client.
 
 use super::peers::endpoints::Ready;
 use super::{Node, spawn_thread};

@@ -149,8 +149,8 @@ fn wait_for_failure(node: &Node, master: &Master) -> Error {
     Error::new(ErrorCode::Closed, "it was told to stop")
 }
 
-/// Returns the error that has stopped the replica of `master`, if any. If that is an old copy, the worker becomes suspect:
-/// it is on the same disk, and its own witnesses may be down.
+/// Returns the error that has stopped the replica of `master`, if any. If that is an old copy, the worker
+/// becomes suspect: it is on the same disk, and its own witnesses may be down.
 fn poll_failure(node: &Node, master: &Master) -> Option<Error> {
     let failure = master.store.poll_failure()?;
     if failure.code() == ErrorCode::Outdated

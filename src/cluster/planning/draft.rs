@@ -16,8 +16,8 @@ pub(super) struct Group<'a> {
     pub(super) slots: SlotSet,
     /// Its part of database 0.
     hashed: Size,
-    /// The bytes in `slots`, as if all hash slots had the same size. A large hash tag would otherwise be passed back and
-    /// forth, because nobody knows its slot.
+    /// The bytes in `slots`, as if all hash slots had the same size. A large hash tag would otherwise be
+    /// passed back and forth, because nobody knows its slot.
     pub(super) load: u64,
     /// The bytes that it could hold. The free space would be no basis for a balance, because it follows a move late.
     pub(super) capacity: u64,

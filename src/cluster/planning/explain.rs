@@ -150,7 +150,8 @@ impl Draft<'_> {
         Some(format!("or give up: catstore {command}"))
     }
 
-    /// Explains the groups that a rebalance leaves next to empty, because the data is in a database that cannot be split.
+    /// Explains the groups that a rebalance leaves next to empty, because the data is in a database that
+    /// cannot be split.
     pub(super) fn empty_groups(&self) -> Vec<Obstacle> {
         let databases = self.groups.keys().flat_map(|id| self.whole_databases(*id));
         let notable =

@@ -29,7 +29,8 @@ impl Draft<'_> {
         }
     }
 
-    /// Brings `database` into the group that it is pinned to or that has its parent, or database 0 into one group if it must be whole.
+    /// Brings `database` into the group that it is pinned to or that has its parent, or database 0 into one
+    /// group if it must be whole.
     fn place(&mut self, database: u8) -> Result<(), Refusal> {
         if let Some(group) = self.pin(database) {
             return self.gather(database, group);

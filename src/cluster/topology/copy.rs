@@ -34,8 +34,8 @@ impl Topology {
         Topology { origin: Some(origin), master_nodes: Default::default(), next_master_index: 0, ..self }
     }
 
-    /// Returns whether the server at `address` was given a snapshot of `worker`, but another has taken that place in this
-    /// new copy. It must then join as an empty server.
+    /// Returns whether the server at `address` was given a snapshot of `worker`, but another has taken that
+    /// place in this new copy. It must then join as an empty server.
     pub fn is_duplicate_snapshot(&self, worker: &NodeEntry, address: &str) -> bool {
         self.origin.is_some()
             && self.forming.is_some()

@@ -27,7 +27,8 @@ pub enum DatabaseCommand {
         change: DatabaseChange,
         token: DatabaseToken,
     },
-    /// Sets up a database that is unclaimed, or changes one that has the name in `change`. `tokens` replace its declared ones.
+    /// Sets up a database that is unclaimed, or changes one that has the name in `change`. `tokens` replace
+    /// its declared ones.
     Declare {
         number: u8,
         change: DatabaseChange,
@@ -57,8 +58,8 @@ pub enum DatabaseCommand {
         number: u8,
         revision: (u64, u64),
     },
-    /// Supersedes a policy that a group enforces but the topology has lost, in a recovery or in a copy. That policy may have
-    /// ended an eviction or a drop, so neither continues.
+    /// Supersedes a policy that a group enforces but the topology has lost, in a recovery or in a copy. That
+    /// policy may have ended an eviction or a drop, so neither continues.
     Supersede {
         number: u8,
         revision: (u64, u64),

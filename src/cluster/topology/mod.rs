@@ -1,9 +1,10 @@
 //! The topology: the deterministic state machine that the masters replicate with Raft.
 //!
 //! The submodules implement node registration (`register`), the choice of a group (`placement`), replacement and forced
-//! promotion (`promote`), slot migration and draining (`migrate`), copies of a cluster (`copy`), and recovery after the loss of all masters
-//! (`recover`). Inputs that are not part of the topology, such as which nodes are alive, are carried in the command (see
-//! [`GroupHealth`]). Every worker stores the latest topology that it has received.
+//! promotion (`promote`), slot migration and draining (`migrate`), copies of a cluster (`copy`), and recovery
+//! after the loss of all masters (`recover`). Inputs that are not part of the topology, such as which nodes
+//! are alive, are carried in the command (see [`GroupHealth`]). Every worker stores the latest topology that
+//! it has received.
 //!
 //! # Invariants
 //!

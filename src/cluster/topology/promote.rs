@@ -147,7 +147,8 @@ impl Topology {
     /// Assigns a group to the worker that replaces `lost`.
     ///
     /// If the group has a quorum, the new worker simply joins it. Otherwise the group is reset, but only if
-    /// it has no data, or if no replica survives, all other members are dead or empty, and the request accepts data loss.
+    /// it has no data, or if no replica survives, all other members are dead or empty, and the request
+    /// accepts data loss.
     pub(super) fn replacement_assignment(
         &self,
         lost: u32,
@@ -232,7 +233,8 @@ impl Topology {
                     self.arguments(may_return)
                 ),
                 format!(
-                    "start them (a server may be empty), or wait until they have been down for {} s (see `catstore settings`)",
+                    "start them (a server may be empty), or wait until they have been down for {} s (see \
+                     `catstore settings`)",
                     self.settings.dead_after_ms / 1000
                 ),
             );

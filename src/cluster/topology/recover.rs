@@ -52,7 +52,8 @@ pub struct RecoveredTopology {
 }
 
 impl RecoveredTopology {
-    /// Describes what the group of worker `index` loses if it continues from that member. `now` is in Unix milliseconds.
+    /// Describes what the group of worker `index` loses if it continues from that member. `now` is in Unix
+    /// milliseconds.
     ///
     /// # Errors
     ///

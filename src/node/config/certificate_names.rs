@@ -1,4 +1,5 @@
-//! The host names and IP addresses that a certificate is valid for (RFC 5280, section 4.2.1.6). webpki lists only the former.
+//! The host names and IP addresses that a certificate is valid for (RFC 5280, section 4.2.1.6). webpki lists
+//! only the former.
 
 use super::address::is_loopback;
 use rustls::pki_types::CertificateDer;
@@ -28,8 +29,8 @@ pub fn from_der(certificate: &[u8]) -> Vec<String> {
     names.collect()
 }
 
-/// Picks the name that stands for the whole cluster from the `names` of the node at `host`. A host name is preferred to an
-/// IP address.
+/// Picks the name that stands for the whole cluster from the `names` of the node at `host`. A host name is
+/// preferred to an IP address.
 pub fn shared<'a>(names: &'a [String], host: &str) -> Option<&'a String> {
     let is_ip = |name: &str| name.parse::<IpAddr>().is_ok();
     // A node that advertises no name is called by the first one in its certificate.

@@ -96,7 +96,8 @@ impl NodeTls {
         lost.retain(|name| !names.contains(name));
         if !lost.is_empty() {
             log::warn!(
-                "the new certificate no longer lists {}; clients that connect by such a name may reject this node until it has one that does",
+                "the new certificate no longer lists {}; clients that connect by such a name may reject \
+                 this node until it has one that does",
                 lost.join(", ")
             );
         }

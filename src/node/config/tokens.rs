@@ -1,7 +1,7 @@
 //! Token files, and new tokens.
 //!
-//! Each line is `ROLE TOKEN [name=NAME]`. A long alphanumeric token on its own has the `admin` role, and a line that starts
-//! with `#` is a comment.
+//! Each line is `ROLE TOKEN [name=NAME]`. A long alphanumeric token on its own has the `admin` role, and a
+//! line that starts with `#` is a comment.
 
 use crate::access::{Caller, Role};
 use crate::api::{DeclaredToken, TokenSecret, is_database_token};
@@ -23,7 +23,8 @@ const MAX_NAME_LEN: usize = 63;
 
 /// The contents of a token file.
 pub struct Tokens {
-    /// The permissions and the name of each token. Keyed by hash, so that the lookup time reveals nothing about a token.
+    /// The permissions and the name of each token. Keyed by hash, so that the lookup time reveals nothing
+    /// about a token.
     callers: HashMap<blake3::Hash, (Caller, Arc<str>)>,
     /// The token to authenticate with: the first one with the highest role.
     pub own: String,
@@ -127,7 +128,8 @@ pub fn new_token() -> Result<String> {
     Ok(random.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
-/// Parses the file of `catstore database apply --tokens`. Each line is the token of a database, optionally after `read`.
+/// Parses the file of `catstore database apply --tokens`. Each line is the token of a database, optionally
+/// after `read`.
 ///
 /// # Errors
 ///

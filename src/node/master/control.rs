@@ -78,7 +78,8 @@ impl ControlLoop {
         }
     }
 
-    /// Caches a changed topology, which the next start needs before it may open the store. In a server, the worker does this.
+    /// Caches a changed topology, which the next start needs before it may open the store. In a server, the
+    /// worker does this.
     fn cache_topology(&mut self, master: &Master) {
         let topology = master.topology();
         if !master.shared.is_server()
@@ -211,7 +212,8 @@ impl ControlLoop {
         Ok(())
     }
 
-    /// Completes a copy of a cluster and drops of databases, starts migrations, records their progress, and removes displaced workers and the members of drained groups.
+    /// Completes a copy of a cluster and drops of databases, starts migrations, records their progress, and
+    /// removes displaced workers and the members of drained groups.
     fn migrate_slots(&mut self, master: &Master, replica: &Replica<TopologyMachine>) {
         let topology = master.topology();
         let mut commands = topology.complete_copy(|group| master.group_health(group));

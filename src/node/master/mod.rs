@@ -361,8 +361,8 @@ impl Master {
     }
 
     /// Fails with `NoQuorum` if the registering worker was drained but its group may still need it. The worker then
-    /// keeps running unregistered until a heartbeat reply tells it to stop. So does a displaced worker, which learns from
-    /// that reply that it must start again.
+    /// keeps running unregistered until a heartbeat reply tells it to stop. So does a displaced worker, which
+    /// learns from that reply that it must start again.
     fn check_not_departing(&self, request: &RegisterRequest) -> Result<()> {
         let topology = self.topology();
         let is_departing = |entry: &NodeEntry| {

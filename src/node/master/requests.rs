@@ -183,8 +183,8 @@ pub async fn register(
     }
 }
 
-/// Fails with `NotReady` unless the sender of `request` answers at its address. Otherwise it may have the settings or the
-/// disk of a member that is only restarting.
+/// Fails with `NotReady` unless the sender of `request` answers at its address. Otherwise it may have the
+/// settings or the disk of a member that is only restarting.
 async fn check_address_leads_to_sender(master: &Master, request: &RegisterRequest) -> Result<()> {
     if request.instance_id == master.shared.instance_id {
         return Ok(());

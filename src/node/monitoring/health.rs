@@ -8,13 +8,13 @@
 //! | [`is_cut_off`] | Should its clients leave? | Every Redis connection |
 //!
 //! A node is healthy if its own replica works and has a known leader, and if the nodes that it forwards to
-//! respond. A member of a group that owns slots must be able to reach the group's leader. Any other node must be able to
-//! reach at least one group that owns slots; requiring all of them would let one failed group take every node out of a
-//! load balancer. A cluster without workers has nothing to reach, and is healthy.
+//! respond. A member of a group that owns slots must be able to reach the group's leader. Any other node must
+//! be able to reach at least one group that owns slots; requiring all of them would let one failed group take
+//! every node out of a load balancer. A cluster without workers has nothing to reach, and is healthy.
 //!
 //! **A node forwards, or hangs up.** Clients turn to another node when their connection closes, but not after an error
-//! reply. So a node whose replica is unavailable forwards requests, and a node that cannot even forward closes its Redis
-//! connections. The only worker of a cluster replies with its error instead.
+//! reply. So a node whose replica is unavailable forwards requests, and a node that cannot even forward
+//! closes its Redis connections. The only worker of a cluster replies with its error instead.
 //!
 //! These functions only read state. Two background threads do the I/O: one probes the disk, the other the upstream
 //! nodes.
@@ -73,8 +73,8 @@ pub fn check(node: &Node) -> Result<()> {
     check_upstream(node)
 }
 
-/// Like [`check`], but a node that was healthy stays ready during an election. All members of a group would otherwise leave
-/// their load balancer at once, although requests only have to wait.
+/// Like [`check`], but a node that was healthy stays ready during an election. All members of a group would
+/// otherwise leave their load balancer at once, although requests only have to wait.
 pub fn check_ready(node: &Node) -> Result<()> {
     let Err(error) = check(node) else { return Ok(()) };
     let was_healthy = node.healthy_at.lock().is_some_and(|at| at.elapsed() < CUT_OFF_AFTER);

@@ -180,7 +180,8 @@ pub struct Identification {
 
 #[derive(Serialize, Deserialize)]
 pub struct RelayedAdminRequest {
-    /// How the audit trail names the original caller, if that is an administrator. Only then is a closed store reopened.
+    /// How the audit trail names the original caller, if that is an administrator. Only then is a closed
+    /// store reopened.
     pub administrator: Option<String>,
     pub request: AdminRequest,
 }

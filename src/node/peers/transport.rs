@@ -17,8 +17,8 @@ use std::time::Duration;
 
 /// Timeout for fetching a row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for fetching a snapshot chunk from a member that shows signs of life. A chunk takes a second, but the source may
-/// have to step over any number of deleted rows first.
+/// Timeout for fetching a snapshot chunk from a member that shows signs of life. A chunk takes a second, but
+/// the source may have to step over any number of deleted rows first.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 // Otherwise a source that is slow but alive would be given up as soon as a silent one.
@@ -30,7 +30,8 @@ type LossHandler = Arc<dyn Fn(u64) + Send + Sync>;
 /// The addresses of a group's members, by Raft ID, and the connections to them.
 pub struct Transport {
     pub kind: NodeKind,
-    /// It has connections of its own, so that the other group of a server neither delays its messages nor sees its losses.
+    /// It has connections of its own, so that the other group of a server neither delays its messages nor
+    /// sees its losses.
     client: rpc::Client,
     local_member: OnceLock<u64>,
     on_loss: OnceLock<LossHandler>,

@@ -119,7 +119,8 @@ impl Node {
         }
     }
 
-    /// Returns the `notify-keyspace-events` of `caller`. The tokens of each database have their own, and all others share one.
+    /// Returns the `notify-keyspace-events` of `caller`. The tokens of each database have their own, and all
+    /// others share one.
     pub fn notify_flags(&self, caller: &Caller) -> NotifyFlags {
         let view = self.view();
         NotifyFlags(
@@ -399,8 +400,8 @@ async fn master_status(node: &Arc<Node>, administrator: Option<String>) -> Resul
     Ok(node.cluster_status(&master))
 }
 
-/// Reopens a closed store for the administrator `who`, and then calls `resume`. A store that is starting or has failed is
-/// not an error, so that the node can still describe itself.
+/// Reopens a closed store for the administrator `who`, and then calls `resume`. A store that is starting or
+/// has failed is not an error, so that the node can still describe itself.
 async fn reopen(
     store: Arc<dyn Lifecycle>,
     who: String,

@@ -1,7 +1,7 @@
 //! Serves requests about databases and their tokens.
 //!
-//! A request changes only the topology. It then waits for the nodes to confirm that, and for the owners of the database to
-//! report the new policy. Whatever is outstanding at its deadline is part of the reply.
+//! A request changes only the topology. It then waits for the nodes to confirm that, and for the owners of
+//! the database to report the new policy. Whatever is outstanding at its deadline is part of the reply.
 
 use super::admin::{hide_examples, json, relay};
 use crate::access::{Caller, Role};
@@ -391,7 +391,8 @@ async fn list_tokens(node: &Arc<Node>, topology: &Topology, number: u8) -> Resul
     Ok(TokenList { tokens, since_ms: uses.since_ms, unreachable: uses.unreachable })
 }
 
-/// Makes all masters and workers act on `topology`. Returns the addresses of those that have not confirmed by `deadline`.
+/// Makes all masters and workers act on `topology`. Returns the addresses of those that have not confirmed by
+/// `deadline`.
 async fn spread(node: &Node, topology: &Topology, deadline: Instant) -> Vec<String> {
     let nodes = topology.workers.values().chain(topology.master_nodes.values());
     let addresses: BTreeSet<&str> =

@@ -155,7 +155,8 @@ impl DatabaseTokens {
         Some((entry.caller.clone(), Arc::clone(&entry.full_name), TokenInUse(Arc::clone(&entry.usage))))
     }
 
-    /// Returns the database and the name of each token that this process has seen, with its last use in Unix milliseconds.
+    /// Returns the database and the name of each token that this process has seen, with its last use in Unix
+    /// milliseconds.
     pub fn last_uses(&self) -> Vec<((u8, String), u64)> {
         let now = wall_clock_ms();
         let last_use = |Entry { key, usage, .. }: &Entry| {

@@ -165,7 +165,8 @@ impl Wanted {
             }
             Wanted::CopyOf(id) if id == cluster => {
                 format!(
-                    "belongs to the original; {peers_option} must name the nodes of the copy, and each of those needs --from-cluster"
+                    "belongs to the original; {peers_option} must name the nodes of the copy, and each of \
+                     those needs --from-cluster"
                 )
             }
             Wanted::CopyOf(id) if origin.as_ref() != Some(id) => format!("belongs to cluster {cluster}"),

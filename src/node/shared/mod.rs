@@ -95,8 +95,8 @@ impl Shared {
         })
     }
 
-    /// Returns whether the node has both roles. A server can replace either one by itself, so it waits or starts anew where
-    /// a separate master or worker exits.
+    /// Returns whether the node has both roles. A server can replace either one by itself, so it waits or
+    /// starts anew where a separate master or worker exits.
     pub fn is_server(&self) -> bool {
         self.options.mode() == Mode::Server
     }

@@ -17,8 +17,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 const PEER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// A name that does not answer may be this server's own, while DNS has yet to learn its new IP address. After this long,
-/// the server assumes that it is not.
+/// A name that does not answer may be this server's own, while DNS has yet to learn its new IP address. After
+/// this long, the server assumes that it is not.
 const NAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the address to advertise. `previous` is the one that the data directory was last used with.
@@ -165,8 +165,8 @@ fn search_as_server(shared: &Shared, wanted: &Wanted) -> Result<Found> {
     Ok(found)
 }
 
-/// Asks the nodes in `--join` or `--master`. If this master is one of them, a new cluster needs all of them. Otherwise, it
-/// needs none of those in `--master`, because the variable may just be set for client commands.
+/// Asks the nodes in `--join` or `--master`. If this master is one of them, a new cluster needs all of them.
+/// Otherwise, it needs none of those in `--master`, because the variable may just be set for client commands.
 fn search_as_master(shared: &Shared, wanted: &Wanted, original: Option<&Topology>) -> Result<Found> {
     let listed = &shared.founding.peers;
     let own_answer = ask(shared, listed).into_iter().find(|answer| is_own(shared, answer));
@@ -193,8 +193,8 @@ fn search_as_master(shared: &Shared, wanted: &Wanted, original: Option<&Topology
     }
 }
 
-/// Returns whether the members among `answers` know their masters yet. Fails unless there are other masters, and this one
-/// was told to join or has been one of them.
+/// Returns whether the members among `answers` know their masters yet. Fails unless there are other masters,
+/// and this one was told to join or has been one of them.
 fn may_rejoin(own_address: &str, is_invited: bool, answers: &[Answer]) -> Result<bool> {
     let known = members(answers)
         .filter(|(.., masters)| !masters.is_empty())
@@ -219,8 +219,8 @@ fn may_rejoin(own_address: &str, is_invited: bool, answers: &[Answer]) -> Result
     )))
 }
 
-/// Rejects `--replace` with a name that is not among the `known` servers, or whose server runs. Waiting would evict that
-/// server at its next restart. The option has no effect once this server is one of the `masters`.
+/// Rejects `--replace` with a name that is not among the `known` servers, or whose server runs. Waiting would
+/// evict that server at its next restart. The option has no effect once this server is one of the `masters`.
 fn check_replaceable(shared: &Shared, name: &str, known: &[String], masters: &[String]) -> Result<()> {
     if name.parse::<u32>().is_ok() || masters.iter().any(|master| master == shared.address()) {
         return Ok(());
@@ -291,7 +291,8 @@ fn check_answers(
         );
     } else if options.master.is_none() {
         hint += &format!(
-            "; if the master has lost its data, start this worker with its previous --master, and then a master at that \
+            "; if the master has lost its data, start this worker with its previous --master, and then a \
+             master at that \
              address with --recover {} --data EMPTY_DIR",
             shared.address()
         );

@@ -3,8 +3,8 @@
 //! It opens the [`directories`], finds the node's name and cluster through [`discovery`], checks that the directories
 //! belong to that [`name`], and starts the master and then the worker. A node skips the steps of a role that it lacks.
 //!
-//! A server waits for as long as it takes, and fails only on input that waiting cannot correct. A separate master or worker
-//! gives up if it cannot register for the first time.
+//! A server waits for as long as it takes, and fails only on input that waiting cannot correct. A separate
+//! master or worker gives up if it cannot register for the first time.
 
 mod directories;
 mod discovery;
@@ -130,8 +130,8 @@ pub fn start(node: &Arc<Node>, port: u16) -> Result<String> {
     Ok(ready_line(node))
 }
 
-/// Counts the start of `master`, and makes it a member of a cluster unless its node has one. `original` is the topology of
-/// the cluster to copy, if this node has it.
+/// Counts the start of `master`, and makes it a member of a cluster unless its node has one. `original` is
+/// the topology of the cluster to copy, if this node has it.
 ///
 /// An inner error, in the argument or in the result, is a damaged directory that the server's worker can do without.
 fn prepare_master(
@@ -206,7 +206,8 @@ fn start_master(node: &Arc<Node>, master: Arc<Master>, dir: Result<DataDir>) -> 
     spawn_thread("supervisor", move || supervisor::supervise(&node, master, dir)).map(drop)
 }
 
-/// Waits until `master` has failed, or has read its directory, from which the worker learns which runs and nodes to trust.
+/// Waits until `master` has failed, or has read its directory, from which the worker learns which runs and
+/// nodes to trust.
 fn await_topology(shared: &Shared, master: &Master) {
     let backoff = Backoff::up_to(Duration::from_millis(10)).within(LOADING_TIMEOUT);
     backoff.wait_for(|| shared.routes.local_topology().epoch > 0 || master.is_stopping());

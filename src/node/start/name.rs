@@ -36,8 +36,8 @@ impl Record {
         serde_json::from_str(&read_checksummed(&data.join(FILE)).ok()??).ok()
     }
 
-    /// Returns the record of the node's directory in `cluster`. Without the file, the `cached` topology has the name of the
-    /// `worker`, unless that is being turned into a server.
+    /// Returns the record of the node's directory in `cluster`. Without the file, the `cached` topology has
+    /// the name of the `worker`, unless that is being turned into a server.
     pub fn find(
         shared: &Shared,
         cluster: &str,
@@ -122,7 +122,8 @@ impl Record {
         // The only master of a cluster has nobody to ask: its workers wait for it to vouch for them.
         let is_only_master = options.mode() == Mode::Master && cached.masters.len() == 1;
         let mut reason = format!(
-            "this {mode} has a new name or new peers, so {} must name a running member of its cluster, whose masters were {}; {for_copy}",
+            "this {mode} has a new name or new peers, so {} must name a running member of its cluster, \
+             whose masters were {}; {for_copy}",
             options.mode().peers_option(),
             cached.masters.join(",")
         );

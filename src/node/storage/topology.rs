@@ -73,7 +73,8 @@ pub struct TopologyBatch<'a> {
 
 impl Evaluator<TopologyMachine> for TopologyBatch<'_> {
     fn evaluate(&mut self, command: &TopologyCommand, _effort: Effort) -> Option<Result<TopologyReply>> {
-        // A change counts as a deletion, because members must be able to restart and to be replaced while disks are full.
+        // A change counts as a deletion, because members must be able to restart and to be replaced while
+        // disks are full.
         Some(self.space.admit(COMMAND_BYTES as u64, false).map(|()| self.topology.apply(command)))
     }
 

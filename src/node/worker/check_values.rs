@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-/// The number of keys listed per snapshot, which take at most 8 MiB. Holding a snapshot for long would delay value-log GC and
-/// shutdown.
+/// The number of keys listed per snapshot, which take at most 8 MiB. Holding a snapshot for long would delay
+/// value-log GC and shutdown.
 const PAGE_ROWS: usize = (8 << 20) / MAX_KEY_LEN;
 /// How long to wait for a corrupt value to be repaired from another replica, and how often to check.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);

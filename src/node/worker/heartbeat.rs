@@ -168,8 +168,9 @@ impl Heartbeat {
             && self.dissolved_at.get_or_init(Instant::now).elapsed() < LINGER_TIME
     }
 
-    /// Returns whether a drained worker should join its group as a new member, because its server has been started again since
-    /// the drain. A group that has been removed does not come back this way: it would attract data.
+    /// Returns whether a drained worker should join its group as a new member, because its server has been
+    /// started again since the drain. A group that has been removed does not come back this way: it would
+    /// attract data.
     fn is_wanted_back(&self, worker: &Worker) -> bool {
         let view = worker.shared.view();
         let group = worker.group().and_then(|group| view.group(group));
@@ -178,7 +179,8 @@ impl Heartbeat {
             && group.is_some_and(|group| !group.members.is_empty() && !group.draining)
     }
 
-    /// Ends the service of a drained worker. In a container it keeps running, because an exit would lead to a new start.
+    /// Ends the service of a drained worker. In a container it keeps running, because an exit would lead to a
+    /// new start.
     fn leave(&self, worker: &Worker) {
         if self.has_left.swap(true, Ordering::Relaxed) {
             return;
@@ -192,7 +194,8 @@ impl Heartbeat {
         stderr::write(format!("{who} has left its group; its data directory can be deleted: {data}\n"));
         if Deployment::current().restarts_always() {
             stderr::write(
-                "it serves no requests; remove its container, or restart it to join again, with an empty volume if its group \
+                "it serves no requests; remove its container, or restart it to join again, with an empty \
+                 volume if its group \
                  was removed\n"
                     .to_owned(),
             );
@@ -416,7 +419,8 @@ fn apply_delta(worker: &Worker, delta: &TopologyDelta) -> bool {
 fn update_topology(worker: &Worker, topology: &Topology) {
     // The tokens take effect even if the disk hangs.
     worker.shared.adopt_tokens(topology);
-    // The disk comes before the routes. A node confirms their version, and a revoked token must stay so after a restart.
+    // The disk comes before the routes. A node confirms their version, and a revoked token must stay so after
+    // a restart.
     if topology.version() > worker.shared.routes.version()
         && let Some(info) = worker.store.info()
     {

@@ -35,8 +35,8 @@ const _: () = assert!(STEP_TIMEOUT.as_millis() > MAX_SILENCE.as_millis());
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
 /// How long a quorum may take to confirm this worker's leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
-/// For how long a worker refuses migrations after one has nearly filled its disk. The masters may have underestimated its
-/// size, and would repeat it forever, so the time doubles until a migration succeeds.
+/// For how long a worker refuses migrations after one has nearly filled its disk. The masters may have
+/// underestimated its size, and would repeat it forever, so the time doubles until a migration succeeds.
 const MIN_REFUSAL: Duration = Duration::from_secs(15);
 const MAX_REFUSAL: Duration = Duration::from_secs(3600);
 

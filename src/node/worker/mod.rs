@@ -36,8 +36,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use verify::VerificationRun;
 
-/// A worker without a replica stops forwarding this long after its last news from the masters, because its heartbeats may
-/// hang on the same disk. This covers an election among the masters.
+/// A worker without a replica stops forwarding this long after its last news from the masters, because its
+/// heartbeats may hang on the same disk. This covers an election among the masters.
 const MAX_TOPOLOGY_AGE: Duration = Duration::from_secs(10);
 // Otherwise an election among the masters would stop workers from forwarding.
 const _: () = assert!(MAX_TOPOLOGY_AGE.as_millis() > MAX_ELECTION_MS as u128);
@@ -149,8 +149,8 @@ impl Worker {
         self.assignment().map(|assignment| assignment.group)
     }
 
-    /// Returns whether this worker forwards requests while its replica is loading, closed, failed or in quarantine. It must
-    /// know the current tokens, and belong to a group with another member.
+    /// Returns whether this worker forwards requests while its replica is loading, closed, failed or in
+    /// quarantine. It must know the current tokens, and belong to a group with another member.
     pub fn forwards_without_replica(&self) -> bool {
         let Some(assignment) = self.assignment() else { return false };
         let view = self.shared.view();
@@ -270,8 +270,9 @@ impl Worker {
         view
     }
 
-    /// Reports the directory that was set aside next to `data`, for as long as it exists, and deletes it if the disk fills
-    /// up. Otherwise, a server whose data takes half of its disk could never join again. Blocks.
+    /// Reports the directory that was set aside next to `data`, for as long as it exists, and deletes it if
+    /// the disk fills up. Otherwise, a server whose data takes half of its disk could never join again.
+    /// Blocks.
     pub fn keep_set_aside(&self, data: &Path) {
         let path = aside_path(data);
         while path.exists() && !self.shared.is_stopping() {
@@ -415,8 +416,9 @@ impl Worker {
         }
     }
 
-    /// Returns whether `error` calls for a quarantine, in which the node keeps running until the masters tell it to give up
-    /// its replica or to continue from it. A separate worker that is outdated exits instead, because it cannot join anew.
+    /// Returns whether `error` calls for a quarantine, in which the node keeps running until the masters tell
+    /// it to give up its replica or to continue from it. A separate worker that is outdated exits instead,
+    /// because it cannot join anew.
     pub fn awaits_orders(&self, error: &Error) -> bool {
         match Quarantine::of(error) {
             Some(Quarantine::Diverged) => true,
