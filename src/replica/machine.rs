@@ -1,9 +1,9 @@
 //! The interface between a Raft member and the state machine that it replicates.
 //!
 //! Only the leader runs request logic. It *evaluates* a batch of requests against the state at the end of its
-//! log, which yields the responses and a payload that describes their effects. Every member then *applies* that payload,
-//! which only writes rows. A state machine does no I/O except through the state that it is given, and reads
-//! no clock.
+//! log, which yields the responses and a payload that describes their effects. Every member then *applies*
+//! that payload, which only writes rows. A state machine does no I/O except through the state that it is
+//! given, and reads no clock.
 //!
 //! A payload consists of a format byte, the group clock (u64, little-endian, Unix milliseconds) and a body
 //! defined by the state machine. An unknown format stops the node, because an entry must never be skipped.
@@ -61,7 +61,8 @@ pub struct DigestInstruction {
     pub members: Vec<u64>,
 }
 
-/// Identifies an application that shares the leader's time with others. See [`Accounts`](super::raft::accounts::Accounts).
+/// Identifies an application that shares the leader's time with others. See
+/// [`Accounts`](super::raft::accounts::Accounts).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Account(pub u8);
 
@@ -73,8 +74,8 @@ pub struct RequestClass {
     pub account: Option<Account>,
     /// The approximate size of the request in memory.
     pub bytes: usize,
-    /// The size that the request would have in addition if it shared no source among the calls of a script. This takes no
-    /// memory, but it suggests more work than the light lane allows.
+    /// The size that the request would have in addition if it shared no source among the calls of a script.
+    /// This takes no memory, but it suggests more work than the light lane allows.
     pub repeated_bytes: usize,
     /// Whether the request needs a separate batch.
     pub exclusive: bool,
@@ -83,8 +84,8 @@ pub struct RequestClass {
     pub runs_code: bool,
     /// Whether the request comes from the cluster itself and takes priority over clients.
     pub internal: bool,
-    /// If set, the request depends on one that was proposed in this term, and is rejected in any other. Within the term, it
-    /// follows that request in the log, and so cannot be committed without it.
+    /// If set, the request depends on one that was proposed in this term, and is rejected in any other.
+    /// Within the term, it follows that request in the log, and so cannot be committed without it.
     pub term: Option<u64>,
 }
 
@@ -275,8 +276,9 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Takes the response to a committed request whose caller has stopped waiting. It must not block.
     fn abandon(_response: Self::Response) {}
 
-    /// Returns `view` with the effects of the proposed entry at `at`, which directly follows it. The next batch also sees
-    /// that entry's effects on the in-memory state. Before each batch, this is called for every unapplied entry in order.
+    /// Returns `view` with the effects of the proposed entry at `at`, which directly follows it. The next
+    /// batch also sees that entry's effects on the in-memory state. Before each batch, this is called for
+    /// every unapplied entry in order.
     ///
     /// # Errors
     ///

@@ -14,12 +14,13 @@
 //! A member that needs entries which the leader has truncated receives a Raft snapshot. The leader takes a
 //! view of its state, and sends only the view's name (a random id, the index, the term and the size) in Raft's message:
 //!
-//! 1. Unless its disk has no room for them, the member fetches the rows in order, in checksummed chunks of up to 6 MiB or one
-//!    second. It resumes after the last row if the connection breaks. Each value is verified before it is sent. Only a few
-//!    chunks are in memory at a time.
+//! 1. Unless its disk has no room for them, the member fetches the rows in order, in checksummed chunks of up
+//!    to 6 MiB or one second. It resumes after the last row if the connection breaks. Each value is verified
+//!    before it is sent. Only a few chunks are in memory at a time.
 //! 2. The member writes the rows to a new *generation* (a separate LevelDB instance). Meanwhile, each of its envelopes
-//!    names the snapshot. So the source keeps the view even if it is no longer the leader, and a new leader waits for the
-//!    transfer. Three seconds after the last such envelope, the leader tries the log again, and then another snapshot.
+//!    names the snapshot. So the source keeps the view even if it is no longer the leader, and a new leader
+//!    waits for the transfer. Three seconds after the last such envelope, the leader tries the log again, and
+//!    then another snapshot.
 //! 3. Until the generation is durable, the leader's snapshot message is treated only as a heartbeat. It is then
 //!    passed to Raft, as if the *current* leader had sent it. A snapshot holds only committed entries, so a leader
 //!    change does not invalidate it.
@@ -33,8 +34,9 @@
 //! # Log retention
 //!
 //! In a single-member group, the log is truncated at every flush. Otherwise each member also retains the entries
-//! from the previous flush interval. That is all that a restart reads. Beyond it, every member keeps the entries that another
-//! one [claims](raft::claims) because it is absent, slow or receiving a snapshot, for as long as the disk has room for them.
+//! from the previous flush interval. That is all that a restart reads. Beyond it, every member keeps the
+//! entries that another one [claims](raft::claims) because it is absent, slow or receiving a snapshot, for as
+//! long as the disk has room for them.
 //!
 //! Every member also retains recent entries for watchers, within its [`HistoryLimits`]. That allowance shrinks
 //! to nothing as the disk fills up, well before writes are rejected.

@@ -3,8 +3,8 @@
 //! Every put looks up the previous value, and for a new key the filter avoids that lookup. LevelDB's own
 //! filters avoid reading blocks, but it would still search its memtable and the index of one table per level.
 //!
-//! The filter contains every current row. A deleted row stays in it, so a small database whose keys come and go fills it too. It
-//! is then [cleared](BloomFilter::clear) and loaded again.
+//! The filter contains every current row. A deleted row stays in it, so a small database whose keys come and
+//! go fills it too. It is then [cleared](BloomFilter::clear) and loaded again.
 //!
 //! The filter grows by adding layers (Almeida et al., "Scalable Bloom Filters", 2007).
 

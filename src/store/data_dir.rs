@@ -130,7 +130,8 @@ impl DataDir {
         Ok(())
     }
 
-    /// Durably marks the directory with `format`, as far as this build supports it. Returns the format that it then has.
+    /// Durably marks the directory with `format`, as far as this build supports it. Returns the format that
+    /// it then has.
     pub fn raise_format(&mut self, format: u32) -> Result<u32> {
         let format = format.min(NEWEST_VERSION);
         if format > self.identity.format {
@@ -248,7 +249,8 @@ impl DataDir {
         let (problem, hint) = match reason {
             Quarantine::Outdated => (
                 "is an old copy, or its member was removed",
-                "start with the current directory or an empty one; a server does the latter by itself once its group has \
+                "start with the current directory or an empty one; a server does the latter by itself once \
+                 its group has \
                  a quorum (see `catstore status`)",
             ),
             Quarantine::Diverged => (

@@ -70,7 +70,8 @@ pub(super) fn free_space(dir: &Path) -> Result<FreeSpace> {
     Ok(FreeSpace { bytes: stats.f_bavail.saturating_mul(stats.f_frsize), inodes })
 }
 
-/// Returns the size in bytes of the file system that contains `path`, which need not exist. An unknown size is `u64::MAX`.
+/// Returns the size in bytes of the file system that contains `path`, which need not exist. An unknown size
+/// is `u64::MAX`.
 pub fn volume_size(path: &Path) -> u64 {
     let volume = path.ancestors().chain([Path::new(".")]).find_map(|path| rustix::fs::statvfs(path).ok());
     volume.map_or(u64::MAX, |volume| volume.f_blocks.saturating_mul(volume.f_frsize))

@@ -4,7 +4,8 @@
 //! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to a
 //! [sorted run](super::runs), so that the sparse files can be deleted too.
 //!
-//! It also relocates the values of segments that the write buffer has left unsorted, because it had too few of them at a time.
+//! It also relocates the values of segments that the write buffer has left unsorted, because it had too few
+//! of them at a time.
 //!
 //! The byte counts are only heuristics, and a crash is safe at any point: a row keeps its old pointer until the
 //! new copy is synced, and a file is deleted only after the updates that removed all references to it have been
@@ -28,8 +29,8 @@ const MAX_BATCH_ROWS: usize = 1000;
 const ROW_OVERHEAD: usize = 96;
 /// Maximum total size, in bytes, of the rows that are buffered in order to read their values in disk order.
 const MAX_BUFFERED_BYTES: usize = 8 << 20;
-/// Each round relocates 1/N of the live bytes, and scans the index twice. A scan takes longer on a larger data set, so rounds
-/// have no maximum size.
+/// Each round relocates 1/N of the live bytes, and scans the index twice. A scan takes longer on a larger
+/// data set, so rounds have no maximum size.
 const ROUNDS_PER_DATA_SET: u64 = 16;
 /// The minimum number of bytes that a round relocates.
 const MIN_ROUND_BYTES: u64 = 128 << 20;

@@ -89,7 +89,8 @@ pub fn random_id() -> Result<String> {
     Ok(format!("{:016x}{:016x}", random_u64()?, random_u64()?))
 }
 
-/// Fails with [`ErrorCode::IncompatibleDataDir`] if `dir` has a format that this build does not support. Writes nothing.
+/// Fails with [`ErrorCode::IncompatibleDataDir`] if `dir` has a format that this build does not support.
+/// Writes nothing.
 pub fn check_format(dir: &Path) -> Result<()> {
     read(dir).err().filter(|error| error.code() == ErrorCode::IncompatibleDataDir).map_or(Ok(()), Err)
 }
@@ -113,7 +114,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>> {
     match format {
         Some(format) if format > u64::from(NEWEST_VERSION) => {
             let detail = format!(
-                "{} has format {format}, but this catstore supports only those up to {NEWEST_VERSION}; nothing was changed",
+                "{} has format {format}, but this catstore supports only those up to {NEWEST_VERSION}; \
+                 nothing was changed",
                 dir.display()
             );
             Err(Error::new(ErrorCode::IncompatibleDataDir, detail)
@@ -125,7 +127,8 @@ pub fn read(dir: &Path) -> Result<Option<Identity>> {
                 dir.display()
             );
             Err(Error::new(ErrorCode::IncompatibleDataDir, detail).hint(
-                "upgrade one release at a time; or run `catstore backup` with the older catstore, and restore it into a new \
+                "upgrade one release at a time; or run `catstore backup` with the older catstore, and \
+                 restore it into a new \
                  cluster",
             ))
         }

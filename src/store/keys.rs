@@ -223,8 +223,8 @@ pub fn ranges(filter: KindFilter) -> Vec<RowRange> {
     ranges
 }
 
-/// Returns the ranges, in ascending order, in which the kinds that match `filter` can have rows of `slots`. The records of
-/// database 0 are not ordered by slot, so they are included together.
+/// Returns the ranges, in ascending order, in which the kinds that match `filter` can have rows of `slots`.
+/// The records of database 0 are not ordered by slot, so they are included together.
 pub fn slot_ranges(filter: KindFilter, slots: &SlotSet) -> Vec<OwnedRange> {
     let mut ranges = Vec::new();
     for kind in ROW_KINDS.iter().filter(|kind| filter(kind)) {
@@ -397,8 +397,8 @@ pub fn subkey_len(row: &[u8]) -> u64 {
         .map_or((row.len() - MEMBER_PREFIX_LEN) as u64, |(_, tail)| MAX_INLINE_SUBKEY_LEN as u64 + tail)
 }
 
-/// Returns the row that follows all members of table `id`: the empty subkey of the next ID. If the index lacks this row, it
-/// has none of the table, so a scan of a new collection needs no seek.
+/// Returns the row that follows all members of table `id`: the empty subkey of the next ID. If the index
+/// lacks this row, it has none of the table, so a scan of a new collection needs no seek.
 pub fn guard(space: Space, slot: u16, id: u64) -> Vec<u8> {
     member(space, slot, id.saturating_add(1), &[])
 }

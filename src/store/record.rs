@@ -222,8 +222,8 @@ impl Meta {
         }
     }
 
-    /// Returns what the value adds to the size of its database. As in Redis, a sparse string counts with its whole length,
-    /// which is what a backup or a read of it takes.
+    /// Returns what the value adds to the size of its database. As in Redis, a sparse string counts with its
+    /// whole length, which is what a backup or a read of it takes.
     pub fn logical_size(&self) -> u64 {
         self.stored_size().max(self.size) + self.content_type.len() as u64
     }

@@ -1,12 +1,12 @@
 //! Copies values into *sorted runs*: stretches of value files in which the values are in the order of their keys.
 //!
 //! The log has values in the order in which they were written, but a snapshot, a backup, a move and a verification read
-//! them in the order of their keys. That costs one random read for each value, or nine hours for 100 GB on a cloud disk.
-//! If every value is in some sorted run, the same job reads each run from front to back, and the kernel's readahead turns
-//! that into large reads. RocksDB's BlobDB stores values in the same way.
+//! them in the order of their keys. That costs one random read for each value, or nine hours for 100 GB on a
+//! cloud disk. If every value is in some sorted run, the same job reads each run from front to back, and the
+//! kernel's readahead turns that into large reads. RocksDB's BlobDB stores values in the same way.
 //!
-//! The [write buffer](super::memtable) writes a run when it is drained, and [garbage collection](super::gc) writes one in
-//! each round. Readers know nothing of runs.
+//! The [write buffer](super::memtable) writes a run when it is drained, and [garbage collection](super::gc)
+//! writes one in each round. Readers know nothing of runs.
 
 use super::record::{self, ValuePointer};
 use super::value_log::{ValueLog, ValueLogWriter};
@@ -23,8 +23,8 @@ pub(super) const MAX_SMALL_VALUE: usize = 32 << 10;
 pub(super) const MIN_SHARED_SIZE: usize = 4 << 10;
 /// Maximum number of values that are remembered to detect sharing.
 pub(super) const MAX_TRACKED_VALUES: usize = 256 << 10;
-/// Two values are read together if at most this many bytes lie between them. A cloud disk transfers that much in the time of
-/// one request.
+/// Two values are read together if at most this many bytes lie between them. A cloud disk transfers that much
+/// in the time of one request.
 const MAX_GAP_BYTES: u32 = 32 << 10;
 /// A read ends once it has this many bytes.
 const MAX_READ_BYTES: u32 = 256 << 10;
@@ -89,8 +89,9 @@ impl RunWriter {
         self.written_bytes
     }
 
-    /// Appends `values` in the given order, and returns the location of each copy. A value has none if it is corrupt, or if
-    /// `stopped` has returned `true` before its turn. The caller must hold a pin of the value log.
+    /// Appends `values` in the given order, and returns the location of each copy. A value has none if it is
+    /// corrupt, or if `stopped` has returned `true` before its turn. The caller must hold a pin of the value
+    /// log.
     ///
     /// # Errors
     ///
@@ -185,7 +186,8 @@ impl RunWriter {
         Ok(())
     }
 
-    /// Reads adjacent values with one request, by way of `bytes`. Returns `false` if that part of the file is unreadable.
+    /// Reads adjacent values with one request, by way of `bytes`. Returns `false` if that part of the file is
+    /// unreadable.
     fn read(&mut self, slots: &mut [&mut Slot], bytes: &mut Vec<u8>) -> Result<bool> {
         let (start, length) = extent_of(slots);
         bytes.clear();

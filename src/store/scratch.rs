@@ -75,7 +75,8 @@ impl ScratchState {
         self.state.write_owned(batch)
     }
 
-    /// Like [`ScratchState::write`], for many rows that are sorted and distinct, and so gain nothing from the write buffer.
+    /// Like [`ScratchState::write`], for many rows that are sorted and distinct, and so gain nothing from the
+    /// write buffer.
     pub fn write_sorted(&mut self, mut batch: WriteBatch) -> Result<()> {
         self.separate_values(&mut batch)?;
         self.state.write_large(batch)

@@ -157,8 +157,8 @@ pub trait State: Send + Sync {
         self.write_owned(batch)
     }
 
-    /// Returns by how many eighths the write buffer has outgrown its size while it waits for a background write. The writer
-    /// should pause before this reaches [`MAX_WRITE_BACKLOG`].
+    /// Returns by how many eighths the write buffer has outgrown its size while it waits for a background
+    /// write. The writer should pause before this reaches [`MAX_WRITE_BACKLOG`].
     fn write_backlog(&self) -> usize {
         0
     }
@@ -219,8 +219,8 @@ pub trait State: Send + Sync {
 
 /// Returns the contents of a row that is held in memory, for a reader.
 ///
-/// A short row is copied. Sharing it would update a reference count, which is an allocation of its own and rarely in the
-/// processor's cache. That took a tenth of the time of a pipelined `GET`.
+/// A short row is copied. Sharing it would update a reference count, which is an allocation of its own and
+/// rarely in the processor's cache. That took a tenth of the time of a pipelined `GET`.
 pub(super) fn share_row(contents: &Bytes) -> Bytes {
     const MAX_COPIED_SIZE: usize = 512;
     if contents.len() <= MAX_COPIED_SIZE { Bytes::copy_from_slice(contents) } else { contents.clone() }

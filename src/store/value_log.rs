@@ -68,8 +68,8 @@ struct Files {
     unpinned: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
-    /// The first segment that [`ValueLog::retire_unreferenced`] has not looked at. It starts with the first segment created since
-    /// startup, because `referenced` is not complete for the older ones.
+    /// The first segment that [`ValueLog::retire_unreferenced`] has not looked at. It starts with the first
+    /// segment created since startup, because `referenced` is not complete for the older ones.
     first_unchecked_segment: u32,
     /// See [`ValueLog::mark_referenced`].
     referenced: BTreeSet<u32>,
@@ -321,8 +321,8 @@ impl ValueLog {
         length > self.max_inline_size
     }
 
-    /// Records that the pointers in these `changes` of rows are about to reach the index. From now on, their segments can be deleted only
-    /// after a scan of it.
+    /// Records that the pointers in these `changes` of rows are about to reach the index. From now on, their
+    /// segments can be deleted only after a scan of it.
     pub fn mark_referenced(&self, changes: &[(Vec<u8>, Option<Vec<u8>>)]) {
         let mut previous = None;
         for (row, contents) in changes {
@@ -353,8 +353,9 @@ impl ValueLog {
         self.room_for_runs.load(Ordering::Relaxed)
     }
 
-    /// Retires the segments below `first_segment` that the index has never referenced, because all their values are inline, were
-    /// overwritten in the write buffer, or were copied into a run. That needs no scan of the index, and does no I/O.
+    /// Retires the segments below `first_segment` that the index has never referenced, because all their
+    /// values are inline, were overwritten in the write buffer, or were copied into a run. That needs no scan
+    /// of the index, and does no I/O.
     ///
     /// `first_segment` is the oldest segment that the Raft log still needs.
     pub fn retire_unreferenced(&self, first_segment: u32) {

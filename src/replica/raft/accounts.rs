@@ -1,19 +1,21 @@
 //! Divides a leader's time among the applications that write to its group. No I/O.
 //!
-//! Each [`Account`] pays for the evaluation of its requests, and for applying their effects. That adds to its *debt*. The
-//! passing time repays the debts in equal shares, as in generalized processor sharing (Parekh and Gallager, 1993). An account
-//! whose debt exceeds [`ALLOWANCE_US`] is *overdrawn*, and its requests wait.
+//! Each [`Account`] pays for the evaluation of its requests, and for applying their effects. That adds to its
+//! *debt*. The passing time repays the debts in equal shares, as in generalized processor sharing (Parekh and
+//! Gallager, 1993). An account whose debt exceeds [`ALLOWANCE_US`] is *overdrawn*, and its requests wait.
 //!
-//! The debt from long transactions holds back only further long transactions, and gets at least half of each repayment. It can
-//! take a minute to repay, and the application must be able to renew its locks meanwhile.
+//! The debt from long transactions holds back only further long transactions, and gets at least half of each
+//! repayment. It can take a minute to repay, and the application must be able to renew its locks meanwhile.
 //!
-//! A fair queue alone is not enough. Most clients wait for each reply before they write again, so they would get one request
-//! for every batch or long transaction of a busy neighbor. An account therefore *competes* not only while it has requests,
-//! but also for [`RESERVED_MS`] after each reply, and the leader stays idle for one share of that time. A client that writes
-//! again at once keeps its share, and one that writes ten times a second reserves a small part of the time. The latter is
-//! protected by short batches, for as long as it has written recently.
+//! A fair queue alone is not enough. Most clients wait for each reply before they write again, so they would
+//! get one request for every batch or long transaction of a busy neighbor. An account therefore *competes*
+//! not only while it has requests, but also for [`RESERVED_MS`] after each reply, and the leader stays idle
+//! for one share of that time. A client that writes again at once keeps its share, and one that writes ten
+//! times a second reserves a small part of the time. The latter is protected by short batches, for as long as
+//! it has written recently.
 //!
-//! If all competing accounts are overdrawn, debt is forgiven until one is not. An application that is alone therefore never waits.
+//! If all competing accounts are overdrawn, debt is forgiven until one is not. An application that is alone
+//! therefore never waits.
 
 use crate::replica::machine::Account;
 use std::collections::BTreeMap;
@@ -28,7 +30,8 @@ const RESERVED_MS: u64 = 15;
 const STARVED_MS: u64 = 5;
 /// Reports average over about this many milliseconds.
 const REPORT_WINDOW_MS: f64 = 5000.0;
-/// The account that takes the most time holds others up if it has been overdrawn beside them for this fraction of the time.
+/// The account that takes the most time holds others up if it has been overdrawn beside them for this
+/// fraction of the time.
 const HOLDING_UP_FRACTION: f64 = 0.2;
 
 /// How much of its leader's time an account has recently used.
@@ -158,7 +161,8 @@ impl Accounts {
         self.live.len() > 1
     }
 
-    /// Whether a batch that has cost this much should end, so that the next request of a neighbor does not wait for long.
+    /// Whether a batch that has cost this much should end, so that the next request of a neighbor does not
+    /// wait for long.
     pub fn ends_batch(&self, cost_us: u64) -> bool {
         self.is_contended() && cost_us > ALLOWANCE_US
     }
@@ -218,7 +222,8 @@ impl Accounts {
     pub fn end_long(&mut self, started: u64, price_us: u64) {
         let Some(payer) = self.running.take() else { return };
         self.charge_long(payer, price_us);
-        // Otherwise a neighbor that pauses between its writes would have to wait for the next long transaction each time.
+        // Otherwise a neighbor that pauses between its writes would have to wait for the next long
+        // transaction each time.
         let until = self.now + self.now.saturating_sub(started);
         for account in self.live.iter().filter(|account| **account != payer) {
             let balance = &mut self.balances[usize::from(account.0)];
@@ -227,8 +232,8 @@ impl Accounts {
         }
     }
 
-    /// Repays the debts with the time since the last call. No debt exceeds the time of the longest transaction, so a pause of
-    /// the process is not held against whoever was running.
+    /// Repays the debts with the time since the last call. No debt exceeds the time of the longest
+    /// transaction, so a pause of the process is not held against whoever was running.
     pub fn advance(&mut self, now: u64, longest_transaction_us: u64) {
         self.max_debt_us = longest_transaction_us.saturating_add(ALLOWANCE_US);
         let elapsed_us = 1000 * now.saturating_sub(self.now);

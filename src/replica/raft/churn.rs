@@ -188,8 +188,8 @@ impl Monitor {
         Some(tolerance)
     }
 
-    /// Asks for a compaction of the whole index. That waits until an eighth of the index has been deleted, so that a client
-    /// cannot make the replica rewrite the rows of its neighbors again and again.
+    /// Asks for a compaction of the whole index. That waits until an eighth of the index has been deleted, so
+    /// that a client cannot make the replica rewrite the rows of its neighbors again and again.
     pub fn note_mass_deletion(&mut self) {
         self.has_mass_deletion = true;
     }

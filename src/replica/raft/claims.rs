@@ -1,12 +1,13 @@
 //! Decides how much of the log is kept for other members. This module performs no I/O.
 //!
-//! A member that lacks entries which nobody has kept needs a copy of all data. That takes hours for a large group, and room
-//! for a second copy. So each member says in every envelope after which entry it needs the log, and the others remember the last
-//! such *claim*. A server that is away for ten minutes then reads ten minutes of log. A member that is receiving a copy claims
-//! the log after that copy. Followers honor claims too, because any of them may be the leader when the member asks.
+//! A member that lacks entries which nobody has kept needs a copy of all data. That takes hours for a large
+//! group, and room for a second copy. So each member says in every envelope after which entry it needs the
+//! log, and the others remember the last such *claim*. A server that is away for ten minutes then reads ten
+//! minutes of log. A member that is receiving a copy claims the log after that copy. Followers honor claims
+//! too, because any of them may be the leader when the member asks.
 //!
-//! A claim must never cost a write, so it ends when the log that it keeps grows too large. Once the first of its entries is
-//! gone, the claim is void. The claims of other members continue.
+//! A claim must never cost a write, so it ends when the log that it keeps grows too large. Once the first of
+//! its entries is gone, the claim is void. The claims of other members continue.
 //!
 //! Claims live in memory only. A restart reads the log from where it was compacted, as if there were none.
 
@@ -19,7 +20,8 @@ const MEMORY_SHARE: usize = 16;
 const MAX_ENTRIES: usize = 32 << 20;
 /// The claimed segments take at most one in this many of the file descriptors.
 const DESCRIPTOR_SHARE: usize = 8;
-/// An absent member is better served by a copy once the log is this many times as large as the data, and has this many bytes.
+/// An absent member is better served by a copy once the log is this many times as large as the data, and has
+/// this many bytes.
 const MAX_LOG_TO_DATA_RATIO: u64 = 4;
 const MIN_BYTES_FOR_A_COPY: u64 = 1 << 30;
 
@@ -79,7 +81,8 @@ impl Room {
         // The claim has then taken at most half of what would be spare without it.
         let fits = bytes <= self.spare_bytes;
         if claim.is_present {
-            // Ending a claim after a snapshot frees nothing, until writes need the space and the snapshot gives way too.
+            // Ending a claim after a snapshot frees nothing, until writes need the space and the snapshot
+            // gives way too.
             let is_pinned = claim.after >= self.pinned_after && self.spare_bytes > 0;
             fits || bytes <= self.guaranteed_bytes || is_pinned
         } else {

@@ -250,8 +250,9 @@ impl<L: RaftLog> Core<L> {
         }
     }
 
-    /// Keeps the silence of `peer` from causing an election before `until`, because it may be waiting for a slow disk. A
-    /// follower does not campaign against it, and a leader counts it toward its quorum. Leases are not affected.
+    /// Keeps the silence of `peer` from causing an election before `until`, because it may be waiting for a
+    /// slow disk. A follower does not campaign against it, and a leader counts it toward its quorum. Leases
+    /// are not affected.
     pub fn excuse_silence(&mut self, peer: u64, until: u64) {
         self.excused_until.insert(peer, until);
     }
@@ -619,8 +620,8 @@ impl<L: RaftLog> Core<L> {
         waiting.map(|progress| progress.pending_snapshot)
     }
 
-    /// Stops waiting for `peer` to install a snapshot, and tries the log after entry `commit`, which the peer is known to have.
-    /// The peer may have installed an older snapshot from an earlier leader.
+    /// Stops waiting for `peer` to install a snapshot, and tries the log after entry `commit`, which the peer
+    /// is known to have. The peer may have installed an older snapshot from an earlier leader.
     pub fn end_snapshot(&mut self, peer: u64, commit: u64) {
         let next = commit.min(self.last_index()) + 1;
         let is_waiting = |progress: &raft::Progress| progress.state == ProgressState::Snapshot;

@@ -55,7 +55,8 @@ pub struct Header {
     pub last: Position,
     pub commit: Position,
     pub applied: u64,
-    /// The sender's [claim](super::claims): the last entry that it has for good, or that of the snapshot that it is fetching.
+    /// The sender's [claim](super::claims): the last entry that it has for good, or that of the snapshot that
+    /// it is fetching.
     pub needs_after: u64,
     /// The ID of that snapshot.
     pub fetching: Option<u64>,

@@ -22,8 +22,8 @@ const SLOW_FACTOR: u64 = 4;
 const MIN_SLOW_US: u64 = 20_000;
 /// How long a leader must have been slow, so that a compaction does not depose it.
 const SLOW_PERIOD_MS: u64 = 5000;
-/// The time between two attempts. A transfer that fails has paused the writes for an election timeout, so for a slow leader
-/// it doubles with each attempt in a term.
+/// The time between two attempts. A transfer that fails has paused the writes for an election timeout, so for
+/// a slow leader it doubles with each attempt in a term.
 const RETRY_MS: u64 = 10_000;
 /// After a handover that did not help, the new leader makes none until it has not been slow for this long.
 const FUTILE_PERIOD_MS: u64 = 60_000;

@@ -1,4 +1,5 @@
-//! Decides how much of the log is retained for readers of past changes: watchers, and an archiver. This module performs no I/O.
+//! Decides how much of the log is retained for readers of past changes: watchers, and an archiver. This
+//! module performs no I/O.
 
 use super::space::BATCH_MARGIN;
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
@@ -59,8 +60,8 @@ pub struct TimedIndex {
     pub at: u64,
 }
 
-/// Returns the approximate number of bytes that were logged before entry `index`. Assumes that every segment is full, which is true
-/// of all but a few.
+/// Returns the approximate number of bytes that were logged before entry `index`. Assumes that every segment
+/// is full, which is true of all but a few.
 fn log_offset(log: &dyn RaftLog, index: u64) -> u64 {
     let Some(pointer) = log.data_pointer(index) else { return 0 };
     u64::from(pointer.file) * u64::from(SEGMENT_SIZE) + u64::from(pointer.offset)
@@ -98,8 +99,8 @@ impl History {
         self.is_short = free.is_some_and(|free| free < reserve.saturating_add(BATCH_MARGIN));
     }
 
-    /// Returns the last index that may be discarded. `archived` is the last one that the archiver does not need, if there is
-    /// an archiver.
+    /// Returns the last index that may be discarded. `archived` is the last one that the archiver does not
+    /// need, if there is an archiver.
     pub fn expired(&self, log: &dyn RaftLog, archived: Option<u64>) -> u64 {
         let bytes = if self.limits.millis == 0 { 0 } else { self.limits.bytes };
         History::beyond(log, bytes.min(self.room))

@@ -21,8 +21,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-/// How many requests may wait for one thing. After a failover, all clients of a group arrive at once, so this only backs up
-/// the limits on memory and connections.
+/// How many requests may wait for one thing. After a failover, all clients of a group arrive at once, so this
+/// only backs up the limits on memory and connections.
 pub const MAX_WAITING_REQUESTS: usize = 256 << 10;
 
 /// The capacity of the queue. A tenant may use its [share](is_within_share) of each lane.
@@ -61,7 +61,8 @@ const LIGHT: usize = 1;
 const HEAVY: usize = 2;
 const LONG: usize = 3;
 
-/// A request in a batch pays for at most this many microseconds of evaluation. Its budget is lower, so the rest was a stall.
+/// A request in a batch pays for at most this many microseconds of evaluation. Its budget is lower, so the
+/// rest was a stall.
 const MAX_BATCH_CHARGE_US: u64 = 200_000;
 
 /// The requests of a lane that are served in the order of their arrival.
@@ -130,9 +131,9 @@ pub struct Cutoff<'a> {
 }
 
 impl Cutoff<'_> {
-    /// Returns why `queued` must not be evaluated, if it names another term, is cancelled or is too close to its deadline.
-    /// The margin is capped at half of the request's own timeout. Otherwise one slow commit could reject all later
-    /// requests, and no commit would ever correct the estimate.
+    /// Returns why `queued` must not be evaluated, if it names another term, is cancelled or is too close to
+    /// its deadline. The margin is capped at half of the request's own timeout. Otherwise one slow commit
+    /// could reject all later requests, and no commit would ever correct the estimate.
     fn rejection<R>(&self, queued: &Queued<R>) -> Option<Error> {
         if queued.class.term.is_some_and(|term| term != self.term) {
             let detail = "the leader changed after an earlier request of the connection";

@@ -1,8 +1,8 @@
 //! Linearizable reads without a lease (Ongaro's dissertation, section 6.4). All waiting reads share one round
 //! of heartbeats. No I/O.
 //!
-//! Any round that starts after a read has arrived confirms it, however late the answers are. No round is repeated: if one is
-//! lost, the next one that renews the lease takes its place.
+//! Any round that starts after a read has arrived confirms it, however late the answers are. No round is
+//! repeated: if one is lost, the next one that renews the lease takes its place.
 
 use super::core::Core;
 use crate::error::{Error, ErrorCode, Result};

@@ -27,8 +27,8 @@ pub(super) const PEER_IDLE_MS: u64 = 2 * ACTIVE_MS;
 pub const CHUNK_RETRY_MS: u64 = 60_000;
 /// An unused view is released after this time, when its reader has given up.
 const OFFER_IDLE_MS: u64 = CHUNK_RETRY_MS;
-/// A view that nobody has begun to fetch is released after this time. Its member may have no room, and the view holds up
-/// garbage collection.
+/// A view that nobody has begun to fetch is released after this time. Its member may have no room, and the
+/// view holds up garbage collection.
 const UNCLAIMED_OFFER_MS: u64 = 2 * PEER_IDLE_MS;
 
 /// Identifies a snapshot. Raft's message carries this instead of the rows.
@@ -156,9 +156,9 @@ pub struct Chunk {
     pub bytes: u64,
 }
 
-/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows. The chunk ends sooner once `is_late`
-/// returns `true`, so that a slow disk makes chunks small instead of making their requests time out. It has at least one row
-/// unless it is the last.
+/// Encodes about `size` bytes of the rows that follow `after`, omitting local rows. The chunk ends sooner
+/// once `is_late` returns `true`, so that a slow disk makes chunks small instead of making their requests
+/// time out. It has at least one row unless it is the last.
 ///
 /// # Errors
 ///

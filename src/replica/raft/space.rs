@@ -18,8 +18,9 @@ pub const BATCH_MARGIN: u64 = WRITE_AMPLIFICATION * MAX_ENTRY_SIZE as u64;
 /// The lower bound of [`retained_log_bytes`], unless the disk is small.
 const MIN_RETAINED_LOG_BYTES: u64 = 512 << 20;
 
-/// The size of the log that is retained for a lagging member, however full the disk is: a quarter of the `free` space, or
-/// more on a nearly full disk. A small `reserve` indicates a small disk, and lowers the minimum.
+/// The size of the log that is retained for a lagging member, however full the disk is: a quarter of the
+/// `free` space, or more on a nearly full disk. A small `reserve` indicates a small disk, and lowers the
+/// minimum.
 pub fn retained_log_bytes(free: Option<u64>, reserve: u64) -> u64 {
     let minimum = MIN_RETAINED_LOG_BYTES.min(reserve / 2);
     free.map_or(minimum, |free| (free / 4).max(minimum))
@@ -91,7 +92,8 @@ impl DiskAdmission {
         self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(needed))
     }
 
-    /// Returns how many bytes a snapshot may take. It may use most of the reserve, because the old state goes afterwards.
+    /// Returns how many bytes a snapshot may take. It may use most of the reserve, because the old state goes
+    /// afterwards.
     pub fn room_for_snapshot(&self) -> u64 {
         self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(self.required(false)))
     }
@@ -104,7 +106,8 @@ impl DiskAdmission {
         (self.awaits_history && self.is_short(grows)) || (self.awaits_gc && is_exhausted)
     }
 
-    /// Returns whether the disk has no room for a write that `grows` the data, or for any other write, even without the history.
+    /// Returns whether the disk has no room for a write that `grows` the data, or for any other write, even
+    /// without the history.
     fn rejects(&self, grows: bool) -> bool {
         !self.awaits_history && DiskAdmission::new(self.free, self.reserve).admit(0, grows).is_err()
     }

@@ -72,8 +72,8 @@ pub fn run(
     if usage.bytes <= tolerance.limit(live_bytes) {
         return Ok(CompactionResult::Unneeded { live_bytes });
     }
-    // LevelDB merges an upper level a few tables at a time, and skips the deepest tables that lie between two such steps.
-    // The first pass empties the upper levels, so the second one skips nothing.
+    // LevelDB merges an upper level a few tables at a time, and skips the deepest tables that lie between two
+    // such steps. The first pass empties the upper levels, so the second one skips nothing.
     for _ in 0..2 {
         let mut next = Some(Vec::new());
         while let Some(from) = next {

@@ -274,8 +274,9 @@ impl<M: StateMachine> Shared<M> {
         self.release_holds(|_| true);
     }
 
-    /// Releases the snapshots that clients hold if the disk has lost half of the `room` that it had during their hold, or
-    /// in any case if `is_urgent` is set. They thus give way long before a write fails. Returns their number.
+    /// Releases the snapshots that clients hold if the disk has lost half of the `room` that it had during
+    /// their hold, or in any case if `is_urgent` is set. They thus give way long before a write fails.
+    /// Returns their number.
     pub fn release_costly_holds(&self, room: u64, is_urgent: bool) -> usize {
         self.release_holds(|peak_room| {
             *peak_room = room.max(*peak_room);

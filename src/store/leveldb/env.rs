@@ -19,7 +19,8 @@ use std::os::unix::fs::FileExt as _;
 /// The size of a table's footer in bytes. It consists of two block handles, padding, and a magic number.
 pub(super) const FOOTER_SIZE: usize = 48;
 const TABLE_MAGIC: [u8; 8] = 0xdb47_7524_8b80_fb57_u64.to_le_bytes();
-/// The open tables of a database take at most one part in this many of the memory. During a copy, a node has two databases.
+/// The open tables of a database take at most one part in this many of the memory. During a copy, a node has
+/// two databases.
 const MEMORY_SHARE: usize = 6;
 
 /// Returns the memory for the open tables of one database, in bytes.

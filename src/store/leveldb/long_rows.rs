@@ -3,12 +3,13 @@
 //! LevelDB keeps keys in memory: one for each block of an open table, and two for each table. A row contains a client's
 //! key or member, so with rows as keys, memory use would grow with the data.
 //!
-//! A row that is shorter than [`ROOT_WIDTH`] is its own key. Longer rows form a radix tree whose alphabet is *strides* of
-//! a fixed width. Each [`Level`] of the tree consumes one stride, and stores under it:
+//! A row that is shorter than [`ROOT_WIDTH`] is its own key. Longer rows form a radix tree whose alphabet is
+//! *strides* of a fixed width. Each [`Level`] of the tree consumes one stride, and stores under it:
 //!
 //! - the row's value, if the row ends before the stride is full;
-//! - otherwise a [`Node`], whose *label* holds the bytes that follow the stride. A leaf is the only row that starts with
-//!   the stride. A branch stands for several rows, which share its label and continue on a level of their own.
+//! - otherwise a [`Node`], whose *label* holds the bytes that follow the stride. A leaf is the only row that
+//!   starts with the stride. A branch stands for several rows, which share its label and continue on a level
+//!   of their own.
 //!
 //! The keys of all lower levels start with the root's stride, so a range of rows is also a range of keys.
 //!

@@ -69,7 +69,8 @@ const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// only if LevelDB cannot create files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A layer of the [`BloomFilter`] takes at most one part in this many of the memory. With 2 GiB, it holds 38 million rows.
+/// A layer of the [`BloomFilter`] takes at most one part in this many of the memory. With 2 GiB, it holds 38
+/// million rows.
 const FILTER_MEMORY_SHARE: usize = 32;
 /// A full filter is loaded again once there has been one deletion for this many of its rows.
 const FILTER_ROWS_PER_DELETION: usize = 4;
@@ -162,7 +163,8 @@ pub struct LevelDbState {
     cache: RowCache,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
-    /// Shared by writes, whose rows are in the filter before the loader can find them. Clearing the filter excludes them.
+    /// Shared by writes, whose rows are in the filter before the loader can find them. Clearing the filter
+    /// excludes them.
     filter_lock: RwLock<()>,
     is_loading_filter: AtomicBool,
     /// The number of deletions since the filter was cleared.
@@ -196,8 +198,8 @@ impl LevelDbState {
         Ok(state)
     }
 
-    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller. A layer of the filter takes at most
-    /// `filter_bytes`.
+    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller. A layer of the
+    /// filter takes at most `filter_bytes`.
     pub(super) fn open_without_filter(
         dir: &Path,
         create: bool,
@@ -816,8 +818,8 @@ fn wait_before_retry(message: &str, started: Instant) -> bool {
     retry
 }
 
-/// Returns the limit on open tables, each of which takes a file descriptor. [`mod@env`] also limits their memory. A read from a
-/// table that is not open has to load its index and its filter first.
+/// Returns the limit on open tables, each of which takes a file descriptor. [`mod@env`] also limits their
+/// memory. A read from a table that is not open has to load its index and its filter first.
 fn max_open_tables() -> i32 {
     (open_file_limit() / 4).clamp(MIN_OPEN_FILES, MAX_OPEN_FILES) as i32
 }

@@ -1,13 +1,15 @@
 //! Records outside of the segments where the log ends.
 //!
-//! Recovery discards an invalid last frame, because a crash may have torn it. A damaged block can look exactly the same, and
-//! the frames in it were acknowledged. So the file `end` names the end of a frame that was synced. A log that is shorter has
-//! been damaged.
+//! Recovery discards an invalid last frame, because a crash may have torn it. A damaged block can look
+//! exactly the same, and the frames in it were acknowledged. So the file `end` names the end of a frame that
+//! was synced. A log that is shorter has been damaged.
 //!
-//! The file is overwritten in place and synced only when the log is closed. It may lag behind the log, but it never leads. An old, invalid or
-//! missing file therefore only detects less, and no error in writing it matters.
+//! The file is overwritten in place and synced only when the log is closed. It may lag behind the log, but it
+//! never leads. An old, invalid or missing file therefore only detects less, and no error in writing it
+//! matters.
 //!
-//! Layout: the segment and the offset (u32, little-endian), and 8 bytes of the BLAKE3 hash of the log's secret and those two.
+//! Layout: the segment and the offset (u32, little-endian), and 8 bytes of the BLAKE3 hash of the log's
+//! secret and those two.
 
 use crate::store::disk::{Disk, DiskFile};
 use std::io;

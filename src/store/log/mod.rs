@@ -170,8 +170,8 @@ pub trait RaftLog: Send {
     /// on disk as part of the value log.
     fn compact_to(&mut self, index: u64) -> Result<()>;
 
-    /// Keeps the entries after `index` readable although they are compacted, until the next call or a restart. Entries that
-    /// have been discarded do not come back. Does no I/O.
+    /// Keeps the entries after `index` readable although they are compacted, until the next call or a
+    /// restart. Entries that have been discarded do not come back. Does no I/O.
     fn keep_after(&mut self, index: u64);
 
     /// Installs a snapshot in one synced step: discards all entries, continues after `snapshot`, and
@@ -182,8 +182,8 @@ pub trait RaftLog: Send {
     /// Returns the location of the data of the entry at `index`, or `None` if the log does not contain it.
     fn data_pointer(&self, index: u64) -> Option<ValuePointer>;
 
-    /// Returns a location that is after the data of the entries up to `index`, and not after that of any later entry, present
-    /// or future. `index` must be at least `truncated().index`.
+    /// Returns a location that is after the data of the entries up to `index`, and not after that of any
+    /// later entry, present or future. `index` must be at least `truncated().index`.
     fn data_after(&self, index: u64) -> ValuePointer;
 
     /// Returns the oldest segment that the log needs. Earlier segments matter only to the value log.
@@ -198,12 +198,13 @@ pub trait RaftLog: Send {
     /// Returns the part of that size that the entries after `index` take. `index` must be at least `truncated().index`.
     fn bytes_after(&self, index: u64) -> u64;
 
-    /// Stores a commit index that [`RaftLog::write`] has deferred, if nothing was written since the previous call. Call this
-    /// periodically. A member can defend only those entries against another history that it knows to be committed.
+    /// Stores a commit index that [`RaftLog::write`] has deferred, if nothing was written since the previous
+    /// call. Call this periodically. A member can defend only those entries against another history that it
+    /// knows to be committed.
     fn save_commit_if_idle(&mut self) -> Result<()>;
 
-    /// Notes how far the log is synced, so that recovery cannot mistake damage to the last entries for a torn write. Call
-    /// this periodically. It does not sync.
+    /// Notes how far the log is synced, so that recovery cannot mistake damage to the last entries for a torn
+    /// write. Call this periodically. It does not sync.
     fn record_end(&mut self);
 }
 

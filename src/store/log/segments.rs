@@ -12,10 +12,10 @@
 //!
 //! # Recovery
 //!
-//! Recovery reads up to the first invalid frame. If a valid frame follows, or the next segment or the [recorded end](super::end)
-//! shows that the log continued, the log is corrupt. Otherwise the frame is a torn write and is discarded. The last valid
-//! frame is then rewritten in place and synced, because a failed fsync can leave pages that are readable from
-//! the page cache but not on disk.
+//! Recovery reads up to the first invalid frame. If a valid frame follows, or the next segment or the
+//! [recorded end](super::end) shows that the log continued, the log is corrupt. Otherwise the frame is a torn
+//! write and is discarded. The last valid frame is then rewritten in place and synced, because a failed fsync
+//! can leave pages that are readable from the page cache but not on disk.
 
 mod detached;
 
@@ -43,15 +43,15 @@ const MAX_RECYCLED_FILES: usize = 4;
 /// When compaction empties the log, a new segment is started if the current one is larger than the segment
 /// size divided by this number.
 const EARLY_ROTATION_DIVISOR: u32 = 64;
-/// A sync that extends its file must also commit the file system's journal, which takes two or three device writes instead
-/// of one. A *small* frame, of up to this size, therefore writes zeros ahead. For a larger one, writing every byte twice
-/// would cost more than that.
+/// A sync that extends its file must also commit the file system's journal, which takes two or three device
+/// writes instead of one. A *small* frame, of up to this size, therefore writes zeros ahead. For a larger
+/// one, writing every byte twice would cost more than that.
 const SMALL_FRAME_SIZE: u32 = 256 << 10;
 /// The zeros have room for this many frames of the same size, and have at least this many bytes.
 const PREALLOCATED_FRAMES: u32 = 16;
 const MIN_PREALLOCATED_SIZE: u32 = 1 << 20;
-/// The zeros are written in pieces of this size. Linux may cache each write as one large page, all of which counts as dirty
-/// again whenever a frame overwrites a part of it.
+/// The zeros are written in pieces of this size. Linux may cache each write as one large page, all of which
+/// counts as dirty again whenever a frame overwrites a part of it.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 /// Preallocation needs this many small frames in a row. Among large ones, the zeros would only double the writes.
 const MIN_SMALL_FRAMES: u32 = 4;
@@ -111,7 +111,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes the frames from offset `begin` on again, followed by a block of zeros if the file has room, and syncs them.
+    /// Writes the frames from offset `begin` on again, followed by a block of zeros if the file has room, and
+    /// syncs them.
     fn rewrite_from(&self, begin: u32) -> io::Result<()> {
         let frames_length = (self.end - begin) as usize;
         let zeros_length = self.length.saturating_sub(self.end).min(BLOCK_SIZE as u32) as usize;
@@ -137,8 +138,8 @@ impl LoadedSegment {
     /// Returns the link to the previous segment, if that may hold an entry after index `truncated`.
     fn needed_link(&self, truncated: u64) -> Option<SegmentLink> {
         let link = self.frames[0].meta.previous_segment?;
-        // If this segment holds the first retained entry, that entry replaced whatever the previous segment had there. The
-        // previous segment may then have been deleted.
+        // If this segment holds the first retained entry, that entry replaced whatever the previous segment
+        // had there. The previous segment may then have been deleted.
         let holds_first_entry = self
             .frames
             .iter()
@@ -472,8 +473,8 @@ impl SegmentLog {
             end = frame.end;
             frames.push(frame);
         }
-        // Only a last frame that is not known to be synced can have torn data. The data of other frames is verified when
-        // it is read, at which point it may be repairable from another replica.
+        // Only a last frame that is not known to be synced can have torn data. The data of other frames is
+        // verified when it is read, at which point it may be repairable from another replica.
         if is_last
             && (LogEnd { segment: number, offset: end }) > self.synced_end
             && let Some(frame) = frames.last()
@@ -645,7 +646,8 @@ impl SegmentLog {
         let end = (begin + buffer.len() as u32).next_multiple_of(BLOCK_SIZE as u32);
         buffer.resize((end - begin) as usize, 0);
 
-        // A recycled file may have left the page cache. To write a part of a page, the kernel would first read the page.
+        // A recycled file may have left the page cache. To write a part of a page, the kernel would first
+        // read the page.
         if end < segment.length {
             let page_end = end.next_multiple_of(segment.file.page_size()).min(segment.length);
             buffer.resize((page_end - begin) as usize, 0);
@@ -778,8 +780,8 @@ impl SegmentLog {
         self.locations.get(index.checked_sub(self.truncated.index + 1)? as usize)
     }
 
-    /// Returns the parts of frames that hold the entries from `low` on: at least one entry, and then as many as fit into
-    /// `max_bytes`.
+    /// Returns the parts of frames that hold the entries from `low` on: at least one entry, and then as many
+    /// as fit into `max_bytes`.
     fn plan_read(&self, low: u64, high: u64, max_bytes: u64) -> Vec<FramePart> {
         let mut parts = Vec::<FramePart>::new();
         let mut bytes = 0;

@@ -16,7 +16,8 @@ impl LogSync {
         Arc::new(LogSync { file, outcome: OnceLock::new() })
     }
 
-    /// Performs the sync, or waits for the thread that does. `elapsed_us` returns the microseconds since this call began.
+    /// Performs the sync, or waits for the thread that does. `elapsed_us` returns the microseconds since this
+    /// call began.
     pub fn run(&self, elapsed_us: &dyn Fn() -> u64) {
         self.outcome.get_or_init(|| (self.file.sync(), Some(elapsed_us())));
     }

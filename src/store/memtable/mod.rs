@@ -6,11 +6,12 @@
 //! writes are replayed from the log.
 //!
 //! Tables keep the versions of a row that a view can see, so a view is just the two tables, a sequence number in the
-//! active one, and a view of the underlying state as of the last drain. Neither views nor scans cause a drain. Rows that
-//! are overwritten again and again do not fill a table, and those of a queue are gone before they reach the state.
+//! active one, and a view of the underlying state as of the last drain. Neither views nor scans cause a
+//! drain. Rows that are overwritten again and again do not fill a table, and those of a queue are gone before
+//! they reach the state.
 //!
-//! A large value stays in the Raft log, and a table holds only a pointer to it. A drain copies such values into key order,
-//! as [`own_values`] explains.
+//! A large value stays in the Raft log, and a table holds only a pointer to it. A drain copies such values
+//! into key order, as [`own_values`] explains.
 
 mod own_values;
 mod table;
@@ -41,8 +42,8 @@ const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const MAX_SKIPPED_TOMBSTONES: usize = 4096;
 /// The active table, and the one that is being drained.
 const TABLES_IN_USE: usize = 2;
-/// A table may take one part in this many of the free disk space. Its rows are written twice, and compacted together with
-/// those of several other tables.
+/// A table may take one part in this many of the free disk space. Its rows are written twice, and compacted
+/// together with those of several other tables.
 const FREE_SPACE_SHARE: u64 = 16;
 /// The size of a table on a disk that is nearly full. It fits the space that is reserved for recovery.
 const MIN_LIMIT: usize = 4 << 20;
@@ -94,8 +95,9 @@ fn limit_to_disk(limit: usize, state: &dyn State) -> usize {
 }
 
 impl Layers {
-    /// Returns the size at which the active table is drained. Old views keep their tables in memory. The more they keep,
-    /// the smaller the next table is, so that the sum grows only with the logarithm of their number.
+    /// Returns the size at which the active table is drained. Old views keep their tables in memory. The more
+    /// they keep, the smaller the next table is, so that the sum grows only with the logarithm of their
+    /// number.
     fn drain_size(&self) -> usize {
         (self.limit / self.active.live_tables().saturating_sub(TABLES_IN_USE).max(1)).max(1)
     }
@@ -117,11 +119,11 @@ impl Memtable {
         Memtable::with_runs(state, limit, spawn, RunLimits::default(), floor)
     }
 
-    /// Like [`Memtable::new`], but drains write sorted runs. `floor` is where the first entry that `state` lacks begins in the
-    /// Raft log.
+    /// Like [`Memtable::new`], but drains write sorted runs. `floor` is where the first entry that `state`
+    /// lacks begins in the Raft log.
     ///
-    /// The log must keep an entry until the writer has learned of a flush that includes the entry. The writer must not learn of
-    /// one between reading a pointer and writing it.
+    /// The log must keep an entry until the writer has learned of a flush that includes the entry. The writer
+    /// must not learn of one between reading a pointer and writing it.
     pub fn with_runs(
         state: Arc<dyn State>,
         limit: usize,
@@ -175,8 +177,8 @@ impl Memtable {
         self.value_log().mark_referenced(&batch.changes);
         // On error the table stays in the published layers, where readers still find its rows.
         let written = self.state.write_owned(batch).and_then(|()| self.publish_base(layers, replaced_base));
-        // Garbage collection reads the published layers. Before they point to the run, it would take the run for garbage.
-        // After an error, the rows may be on the disk all the same.
+        // Garbage collection reads the published layers. Before they point to the run, it would take the run
+        // for garbage. After an error, the rows may be on the disk all the same.
         if let Some(mut run) = run {
             run.commit();
         }
@@ -219,8 +221,8 @@ impl Memtable {
         Ok(())
     }
 
-    /// Returns how full the active table is, in the units of [`MAX_WRITE_BACKLOG`], which stands for full. `size` is the memory
-    /// of the table.
+    /// Returns how full the active table is, in the units of [`MAX_WRITE_BACKLOG`], which stands for full.
+    /// `size` is the memory of the table.
     fn fullness(&self, layers: &Layers, size: usize) -> usize {
         let of_rows = size * MAX_WRITE_BACKLOG / layers.drain_size();
         let of_values = self.own_values.lock().bytes * MAX_WRITE_BACKLOG / self.runs.max_bytes.max(1);
@@ -251,8 +253,8 @@ impl Memtable {
         }
     }
 
-    /// Drains, unless a flush has served `request` meanwhile. Otherwise each flush would leave one more thread waiting for
-    /// its turn, and the next flush would wait behind all of them.
+    /// Drains, unless a flush has served `request` meanwhile. Otherwise each flush would leave one more
+    /// thread waiting for its turn, and the next flush would wait behind all of them.
     fn drain_on_request(&self, request: u64) {
         let mut replaced_base = self.draining.lock();
         if self.drain_request.load(SeqCst) == request {

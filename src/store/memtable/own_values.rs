@@ -1,15 +1,17 @@
 //! Decides which values a drain copies into a [sorted run](crate::store::runs), and copies them.
 //!
-//! A table's *own* values are those that came with its own log entries. Any other pointer in the table is *inherited*: `COPY`,
-//! `RENAME` and `EXPIRE` take a pointer from one row and write it to another. The log only grows, so the two are told apart
-//! by a *floor*, which is the location after the last value of any earlier table.
+//! A table's *own* values are those that came with its own log entries. Any other pointer in the table is
+//! *inherited*: `COPY`, `RENAME` and `EXPIRE` take a pointer from one row and write it to another. The log
+//! only grows, so the two are told apart by a *floor*, which is the location after the last value of any
+//! earlier table.
 //!
-//! Only own values are copied. Suppose that a drain also copied the inherited value of row `A`, while the replica thread
-//! applies `COPY A B`. That thread has read the old pointer, but has not written `B` yet. Garbage collection then finds no row
-//! that points into the old file, and deletes it, with the value of `B`.
+//! Only own values are copied. Suppose that a drain also copied the inherited value of row `A`, while the
+//! replica thread applies `COPY A B`. That thread has read the old pointer, but has not written `B` yet.
+//! Garbage collection then finds no row that points into the old file, and deletes it, with the value of `B`.
 //!
-//! The same race with an own value is harmless. Its segment belongs to the Raft log until the replica thread learns that the
-//! table has been flushed. By then, that thread has written `B`, whose inherited pointer keeps the segment.
+//! The same race with an own value is harmless. Its segment belongs to the Raft log until the replica thread
+//! learns that the table has been flushed. By then, that thread has written `B`, whose inherited pointer
+//! keeps the segment.
 
 use crate::error::Result;
 use crate::store::record::{self, ValuePointer};
@@ -80,8 +82,9 @@ impl OwnValues {
         std::mem::replace(self, OwnValues::from(self.end))
     }
 
-    /// Copies the own values of `batch`, which is sorted, into a synced run if that is worthwhile, and makes its rows point to
-    /// the copies. Once `is_urgent` returns `true`, the remaining rows keep their pointers. Returns the files of the run.
+    /// Copies the own values of `batch`, which is sorted, into a synced run if that is worthwhile, and makes
+    /// its rows point to the copies. Once `is_urgent` returns `true`, the remaining rows keep their pointers.
+    /// Returns the files of the run.
     ///
     /// # Errors
     ///

@@ -109,7 +109,8 @@ impl Rows {
         self.size + self.partitions.iter().map(|partition| partition.lock().size).sum::<usize>()
     }
 
-    /// Frees up to `limit` versions that no reader from `oldest` on can see, and as many deleted rows that hide nothing.
+    /// Frees up to `limit` versions that no reader from `oldest` on can see, and as many deleted rows that
+    /// hide nothing.
     fn prune(&mut self, oldest: Sequence, limit: usize, hides_nothing: impl Fn(&[u8]) -> bool) {
         let superseded = std::iter::from_fn(|| self.superseded.pop_front_if(|(at, _)| *at <= oldest));
         for (_, version) in superseded.take(limit) {
@@ -186,8 +187,9 @@ impl Table {
         }
     }
 
-    /// Creates an empty table with enough capacity for the contents of this one or of its predecessor. Growing the hash map
-    /// stalls the writer, and a flush may have rotated this table long before it was full.
+    /// Creates an empty table with enough capacity for the contents of this one or of its predecessor.
+    /// Growing the hash map stalls the writer, and a flush may have rotated this table long before it was
+    /// full.
     pub(super) fn successor(&self) -> Table {
         let rows = self.rows.read().latest.len();
         let mut successor = Table::new(self.spawn);
@@ -202,8 +204,8 @@ impl Table {
         Arc::strong_count(&self.lineage)
     }
 
-    /// Applies `batch` atomically, and returns the table's size in bytes. `hides_nothing` tells whether the sources below
-    /// this table lack a row, so that its deletion can be forgotten.
+    /// Applies `batch` atomically, and returns the table's size in bytes. `hides_nothing` tells whether the
+    /// sources below this table lack a row, so that its deletion can be forgotten.
     pub(super) fn write(&self, batch: WriteBatch, hides_nothing: impl Fn(&[u8]) -> bool) -> usize {
         let mut rows = self.rows.write();
         let oldest =

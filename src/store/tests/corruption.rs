@@ -367,8 +367,9 @@ fn corruption_in_a_closed_directory_is_harmless_or_reported() {
             assert!(!survives_corruption(&bad, &case), "{case}: corruption was detected only once");
         }
     }
-    // Corruption may go unnoticed only in lock files, the recorded end of the log, LevelDB's info log and write-ahead logs, and tiny
-    // tables that hold nothing but a flush marker. A truncated manifest may have lost only such tables.
+    // Corruption may go unnoticed only in lock files, the recorded end of the log, LevelDB's info log and
+    // write-ahead logs, and tiny tables that hold nothing but a flush marker. A truncated manifest may have
+    // lost only such tables.
     let is_flush_marker =
         |file: &&PathBuf| file.extension() == Some("ldb".as_ref()) && file.metadata().unwrap().len() < 300;
     let flush_markers: Vec<_> = files

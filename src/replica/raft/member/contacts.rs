@@ -3,14 +3,15 @@
 //! Raft assumes that a disk never forgets, which is false once an operator restores a snapshot. So every envelope has a
 //! [`Header`], and members that have nothing else to say send one as a *greeting*.
 //!
-//! - A member believes only envelopes that name its current session. Their sender has heard from it, and so is reachable
-//!   under its name, unlike a copy.
+//! - A member believes only envelopes that name its current session. Their sender has heard from it, and so
+//!   is reachable under its name, unlike a copy.
 //! - A member that starts is on *probation*: it takes no part until the others have answered, or are unreachable.
 //! - It is *outdated* if another has seen a later state of it.
 //! - It elects nobody who lacks what a reachable member has. This covers witnesses that have restarted.
 //! - If its host takes its disk for an old copy, it is *suspect* until it has caught up with a leader. Any other member
-//!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable. Otherwise it follows only
-//!   a leader that holds its lease, because any other may have been replaced in a term that this member has forgotten.
+//!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable.
+//!   Otherwise it follows only a leader that holds its lease, because any other may have been replaced in a
+//!   term that this member has forgotten.
 //! - Members whose committed entries conflict ignore each other. The one that meets a leader of the other history has
 //!   *diverged*.
 //!
@@ -36,7 +37,8 @@ const GREETING_INTERVAL_MS: u64 = 4 * TICK_MS;
 const PATIENCE_MS: u64 = 8000;
 /// A member keeps up if it has applied what its leader had applied this long ago.
 const MAX_LAG_MS: u64 = 5000;
-/// The [`Claim`] of a member counts as that of an absent one after a silence of this length, which a restart does not take.
+/// The [`Claim`] of a member counts as that of an absent one after a silence of this length, which a restart
+/// does not take.
 const PRESENCE_MS: u64 = 10 * ACTIVE_MS;
 
 /// The other members, by Raft id.
@@ -120,8 +122,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    /// Returns whether Raft may see `message`. It sees nothing of a candidate that this member must not elect, or of a leader that
-    /// it must not follow.
+    /// Returns whether Raft may see `message`. It sees nothing of a candidate that this member must not
+    /// elect, or of a leader that it must not follow.
     fn may_step(&self, now: u64, header: &Header, message: &Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
@@ -256,8 +258,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         })
     }
 
-    /// Returns whether the sender of `header` has committed an entry that will never be in this member's history. Of two
-    /// such members, at least the one with the higher commit index can tell.
+    /// Returns whether the sender of `header` has committed an entry that will never be in this member's
+    /// history. Of two such members, at least the one with the higher commit index can tell.
     fn conflicts_with(&self, header: &Header) -> bool {
         // A leader has every entry that was committed up to its term.
         let is_complete = self.core.is_leader() && header.watermark.term <= self.core.term();
@@ -284,8 +286,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             || entry.term != 0 && self.term_at(entry.index).is_some_and(|term| term != entry.term)
     }
 
-    /// Returns whether the sender of `header` knows that this member has been rolled back. That no longer matters once it
-    /// has caught up with a leader of the same history.
+    /// Returns whether the sender of `header` knows that this member has been rolled back. That no longer
+    /// matters once it has caught up with a leader of the same history.
     fn has_seen_later_state(&self, header: &Header) -> bool {
         let own = self.config.run;
         self.fresh.at.is_none()
@@ -369,7 +371,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             return;
         }
         let mut recipients = self.others();
-        // A member that is fetching a snapshot may know nothing of the others yet, but all of them must learn its claim.
+        // A member that is fetching a snapshot may know nothing of the others yet, but all of them must learn
+        // its claim.
         if self.incoming.is_some() {
             recipients.extend(self.in_contact(now));
         }

@@ -24,7 +24,8 @@ use std::sync::Arc;
 const MIN_DEADLINE_MARGIN_MS: u64 = 2 * TICK_MS;
 
 /// After an entry has taken this long to commit, no request times out during the grace period. The group is slow but
-/// working, and a request needs the time of several commits. The grace outlasts the longest silence that a slow disk excuses.
+/// working, and a request needs the time of several commits. The grace outlasts the longest silence that a
+/// slow disk excuses.
 const SLOW_COMMIT_MS: u64 = 400;
 const SLOW_COMMIT_GRACE_MS: u64 = 2 * BUSY_GRACE_MS;
 
@@ -68,7 +69,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// Returns the time before which no request should time out, because the leader has been [busy](Member::is_busy),
-    /// a voter has been [throttled](Member::is_throttled), commits have been slow, or requests have waited for their share.
+    /// a voter has been [throttled](Member::is_throttled), commits have been slow, or requests have waited
+    /// for their share.
     pub fn min_deadline(&self) -> u64 {
         self.min_deadline
     }
@@ -82,7 +84,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.long.is_none() && self.can_follow_log() && !self.space.must_wait(false) && !self.is_throttled()
     }
 
-    /// Whether a batch can be evaluated on the state at the end of the log. A long transaction waits until nothing is in flight.
+    /// Whether a batch can be evaluated on the state at the end of the log. A long transaction waits until
+    /// nothing is in flight.
     fn can_follow_log(&self) -> bool {
         let applied = self.machine.position().index;
         if self.in_flight.is_empty() {

@@ -11,8 +11,9 @@ use raft::eraftpb::Entry;
 /// Truncation is postponed while fewer than this many bytes are free, because it has to write to the log.
 pub const MIN_FREE_TO_TRUNCATE: u64 = 4 << 20;
 
-/// Empties the parts of a transaction whose last part is not before index `end`. Such a transaction was never completed: `end`
-/// is the end of a term or of the applied entries, and neither lies within a transaction that is going to be completed.
+/// Empties the parts of a transaction whose last part is not before index `end`. Such a transaction was never
+/// completed: `end` is the end of a term or of the applied entries, and neither lies within a transaction
+/// that is going to be completed.
 fn blank_incomplete_parts(mut entries: Vec<Entry>, end: u64) -> Vec<Entry> {
     for entry in &mut entries {
         let Some(part) = Part::of(entry) else { continue };

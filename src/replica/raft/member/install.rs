@@ -8,7 +8,8 @@ use crate::store::log::{Membership, Position, RaftLog};
 use crate::store::state::{GenerationBuilder, Generations};
 use raft::eraftpb::{Message, Snapshot};
 
-/// A refusal is reported for this long. The leader repeats its offer several times meanwhile, if the member still needs it.
+/// A refusal is reported for this long. The leader repeats its offer several times meanwhile, if the member
+/// still needs it.
 const REFUSAL_MS: u64 = 4 * PEER_IDLE_MS;
 
 /// A Raft snapshot that is being transferred to this member.
@@ -29,12 +30,13 @@ pub(super) struct SnapshotSpace {
 }
 
 impl SnapshotSpace {
-    /// Returns how many free bytes the snapshot `name` needs. That includes a margin, because a copy that just fails to fit
-    /// has wasted hours.
+    /// Returns how many free bytes the snapshot `name` needs. That includes a margin, because a copy that
+    /// just fails to fit has wasted hours.
     fn needed_for(&self, name: SnapshotName, has_old_state: bool) -> u64 {
         let shrunk = self.estimated_bytes.saturating_sub(name.bytes);
         let measured = self.received_bytes.saturating_sub(shrunk);
-        // The estimate may be too high. An empty member has nothing that it could give up, so it tries once in any case.
+        // The estimate may be too high. An empty member has nothing that it could give up, so it tries once
+        // in any case.
         let bytes = if has_old_state { measured.max(name.bytes) } else { measured };
         bytes.saturating_add(bytes / 8)
     }
@@ -62,8 +64,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    /// Records that the disk is nearly exhausted after `received_bytes` of the snapshot in progress. Should the transfer fail,
-    /// the next one waits for more space.
+    /// Records that the disk is nearly exhausted after `received_bytes` of the snapshot in progress. Should
+    /// the transfer fail, the next one waits for more space.
     pub fn snapshot_fills_disk(&mut self, received_bytes: u64) {
         if let Some(incoming) = &self.incoming {
             self.snapshot_space =
@@ -108,8 +110,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(())
     }
 
-    /// Stores a snapshot message and asks the host to fetch its rows, unless a transfer is in progress or the disk has no
-    /// room for them.
+    /// Stores a snapshot message and asks the host to fetch its rows, unless a transfer is in progress or the
+    /// disk has no room for them.
     pub(super) fn begin_fetch(&mut self, now: u64, message: Message) {
         let status = self.core.status();
         let Some(name) = SnapshotName::of(&message) else { return };
@@ -130,7 +132,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let missing_bytes = needed.saturating_sub(self.space.room_for_snapshot());
         if missing_bytes > 0 && self.snapshot_shortage(now).is_none() {
             log::error!(
-                "this replica needs a new copy of its group's data, and {} MiB more disk space for it; see `catstore status`",
+                "this replica needs a new copy of its group's data, and {} MiB more disk space for it; see \
+                 `catstore status`",
                 missing_bytes.div_ceil(1 << 20)
             );
         }

@@ -340,8 +340,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         if self.state.write_backlog() < MAX_LEADER_BACKLOG {
             self.backlogged_ticks = 0;
         }
-        // Followers apply an entry after the leader's host has published it. Otherwise, a watcher could learn of a write
-        // from a follower, and then read the earlier state from the leader.
+        // Followers apply an entry after the leader's host has published it. Otherwise, a watcher could learn
+        // of a write from a follower, and then read the earlier state from the leader.
         let has_unpublished = self.core.is_leader() && !self.in_flight.is_empty() || self.is_busy();
         self.max_commit = if has_unpublished { self.machine.position().index } else { u64::MAX };
 
@@ -595,8 +595,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Completes the sync that has ended, and starts the next one.
     ///
-    /// A sync that has taken a tick is waited for. A leader whose disk hangs thus sends no heartbeats, its lease expires,
-    /// and another member takes over.
+    /// A sync that has taken a tick is waited for. A leader whose disk hangs thus sends no heartbeats, its
+    /// lease expires, and another member takes over.
     fn sync_log(&mut self, now: u64, host: &mut dyn MemberHost) -> Result<()> {
         loop {
             if let Some(duration_us) = self.core.finish_sync(now.saturating_sub(super::core::TICK_MS))? {

@@ -47,7 +47,8 @@ struct Group {
     isolated: BTreeSet<u64>,
     /// Returns whether a message should be dropped.
     lose: fn(&BTreeMap<u64, TestMember>, &Message) -> bool,
-    /// How long messages take, in milliseconds, and those on their way: when they arrive, their sender and their envelope.
+    /// How long messages take, in milliseconds, and those on their way: when they arrive, their sender and
+    /// their envelope.
     latency: u64,
     delayed: Vec<(u64, (u64, Envelope))>,
     /// The delivered messages, except heartbeats.

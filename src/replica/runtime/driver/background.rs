@@ -29,7 +29,8 @@ const PAUSE_RATIO: u32 = 9;
 /// Value-log GC is considered to be behind once the segments that the Raft log has released since the last pass began
 /// exceed 1/N of the data size. It then runs without a pause and at normal priority, to keep up with heavy writes.
 const BACKLOG_DIVISOR: u64 = 16;
-/// Deleting this much data triggers a scan for garbage, if it is also 1/N of what remains. The scan reads the whole index.
+/// Deleting this much data triggers a scan for garbage, if it is also 1/N of what remains. The scan reads the
+/// whole index.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
 const SIGNIFICANT_DIVISOR: u64 = 32;
 /// A mostly idle replica with less data than this does not keep spare log segments.

@@ -1,8 +1,9 @@
 //! The replica thread. It supplies a [`Member`] with input and time, and publishes the results.
 //!
-//! The requests that arrive during a round form the next entry, and the entries that are proposed during a sync share the
-//! next one (group commit). Two orderings matter: a snapshot is published before the responses that it reflects are delivered, and a lease is
-//! revoked before any message that lets another member become the leader is sent.
+//! The requests that arrive during a round form the next entry, and the entries that are proposed during a
+//! sync share the next one (group commit). Two orderings matter: a snapshot is published before the responses
+//! that it reflects are delivered, and a lease is revoked before any message that lets another member become
+//! the leader is sent.
 
 mod background;
 mod release;
@@ -39,7 +40,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// If no recent sync is faster than this, they run on the log thread. Otherwise, waking two threads costs more than it saves.
+/// If no recent sync is faster than this, they run on the log thread. Otherwise, waking two threads costs
+/// more than it saves.
 const MIN_BACKGROUND_SYNC_US: u64 = 400;
 /// How long a batch may be delayed to let more requests arrive, and how often the inbox is polled meanwhile.
 const LINGER: Duration = Duration::from_millis(1);
@@ -266,7 +268,8 @@ where
         }
     }
 
-    /// Whether the log thread does the syncs. Requests then collect during a sync, so there is no need to [`Driver::linger`].
+    /// Whether the log thread does the syncs. Requests then collect during a sync, so there is no need to
+    /// [`Driver::linger`].
     fn has_slow_disk(&self) -> bool {
         self.member.sync_latency_us() >= MIN_BACKGROUND_SYNC_US
     }
@@ -436,8 +439,8 @@ where
         // Publish the group clock for the threads that read snapshots.
         let (now, wall_clock) = read_both();
         let clock = self.member.time(now, wall_clock).clock;
-        // The milliseconds of the two clocks end at different moments, so their difference alternates between two values.
-        // Reads keep the lower one. Otherwise they would see a TTL grow.
+        // The milliseconds of the two clocks end at different moments, so their difference alternates between
+        // two values. Reads keep the lower one. Otherwise they would see a TTL grow.
         let offset = clock as i64 - now as i64;
         let published = &self.inbox.shared.clock_offset;
         if offset != published.load(Ordering::Relaxed) + 1 {

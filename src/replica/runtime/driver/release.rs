@@ -1,4 +1,5 @@
-//! Frees the disk space that watchers, absent members, slow readers, backups and Raft snapshots hold when writes need that space.
+//! Frees the disk space that watchers, absent members, slow readers, backups and Raft snapshots hold when
+//! writes need that space.
 //!
 //! Here, *history* includes the entries that are kept for the [claims](crate::replica::raft::claims) of other members.
 //! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
@@ -35,7 +36,8 @@ pub(super) struct Release {
 enum Stage {
     /// No history has been retained since the last release.
     Released,
-    /// History is being retained, or it has expired but its segments may not have been deleted yet, or a shortage has just ended.
+    /// History is being retained, or it has expired but its segments may not have been deleted yet, or a
+    /// shortage has just ended.
     Retained,
     /// The log is being flushed and truncated.
     Trimming,
@@ -118,8 +120,9 @@ where
         Ok(self.ticks - self.release.started < MAX_WAIT_TICKS)
     }
 
-    /// Ends the backups, Raft snapshots and streamed replies that keep files from being deleted while space `is_short`. Those of clients
-    /// end sooner, once they may have cost half of the `free` space. Called once per tick.
+    /// Ends the backups, Raft snapshots and streamed replies that keep files from being deleted while space
+    /// `is_short`. Those of clients end sooner, once they may have cost half of the `free` space. Called once
+    /// per tick.
     pub(super) fn release_snapshots(&mut self, free: Option<u64>, is_short: bool, is_deleting: bool) {
         let is_pinned = is_short && !is_deleting && self.member.state().value_log().has_retired_files();
         self.release.pinned_ticks = if is_pinned { self.release.pinned_ticks + 1 } else { 0 };

@@ -192,8 +192,9 @@ impl<M: StateMachine> Replica<M> {
         self.response_to(&mut submission).await
     }
 
-    /// Like [`Replica::submit`], but returns once the request is queued. The receiver gets the replica's term as soon as the
-    /// request has been evaluated completely and proposed, and is closed if that does not happen before the response.
+    /// Like [`Replica::submit`], but returns once the request is queued. The receiver gets the replica's term
+    /// as soon as the request has been evaluated completely and proposed, and is closed if that does not
+    /// happen before the response.
     ///
     /// A request that names this `term` takes effect after the earlier request, and never without it.
     ///
@@ -227,8 +228,8 @@ impl<M: StateMachine> Replica<M> {
         Ok(submission)
     }
 
-    /// Waits for the response to a request of [`Replica::begin`]. Cancel safe, but it must not be called again once it has
-    /// returned.
+    /// Waits for the response to a request of [`Replica::begin`]. Cancel safe, but it must not be called
+    /// again once it has returned.
     ///
     /// # Errors
     ///
@@ -556,7 +557,8 @@ impl<M: StateMachine> Replica<M> {
         drop(released);
     }
 
-    /// Returns the digest for the [`crate::replica::machine::DigestInstruction`] with this id, once it has been computed.
+    /// Returns the digest for the [`crate::replica::machine::DigestInstruction`] with this id, once it has
+    /// been computed.
     pub fn digest(&self, id: u64) -> Option<Digest> {
         let digests = self.shared.digests.lock();
         digests.iter().find(|(digest_id, _)| *digest_id == id).map(|(_, digest)| digest.clone())
@@ -667,7 +669,8 @@ impl<M: StateMachine> Replica<M> {
         self.inbox.post(Job::SetRegisteredRuns(runs.collect()));
     }
 
-    /// Tells this member that its directory has been [marked](crate::store::data_dir::mark_suspect) since it was opened.
+    /// Tells this member that its directory has been [marked](crate::store::data_dir::mark_suspect) since it
+    /// was opened.
     pub fn suspect(&self) {
         self.inbox.post(Job::Suspect);
     }
@@ -703,8 +706,8 @@ impl<M: StateMachine> Drop for Replica<M> {
     }
 }
 
-/// A request whose response is awaited. Dropping it cancels the request if that is still queued, and hands a response that
-/// has arrived to [`StateMachine::abandon`].
+/// A request whose response is awaited. Dropping it cancels the request if that is still queued, and hands a
+/// response that has arrived to [`StateMachine::abandon`].
 pub struct Submission<M: StateMachine> {
     response: Responded<M>,
     deadline: Instant,
