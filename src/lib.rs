@@ -1,8 +1,8 @@
 //! catstore is a distributed key-value store. It shards keys across groups of workers and replicates each group with
 //! Raft. This crate is the `catstore` program. Applications use the [`catstore_client`] crate.
 //!
-//! `docs/architecture/` explains the design, starting with a map of the modules. `tests/lints/layering.rs` enforces which
-//! module may use which.
+//! `docs/architecture/` explains the design, starting with a map of the modules. `tests/lints/layering.rs`
+//! enforces which module may use which.
 //!
 //! # Cargo features
 //!

@@ -1,12 +1,12 @@
-//! The *cluster version* stands for a node-to-node protocol and a data format. As in etcd, a node reads every version that it
-//! supports, and writes only the one that the cluster has.
+//! The *cluster version* stands for a node-to-node protocol and a data format. As in etcd, a node reads every
+//! version that it supports, and writes only the one that the cluster has.
 //!
 //! 1. Each node registers the newest version that it supports.
-//! 2. Once all support the next one, each marks its data directory with it, which older binaries then refuse, and registers
-//!    again.
+//! 2. Once all support the next one, each marks its data directory with it, which older binaries then refuse,
+//!    and registers again.
 //! 3. Once all directories are marked, the masters raise the cluster version.
-//! 4. The leader of each group records the new version in the group's log. From that entry on, the state machine may write the
-//!    new rows and entries.
+//! 4. The leader of each group records the new version in the group's log. From that entry on, the state
+//!    machine may write the new rows and entries.
 //!
 //! The masters take steps 2 and 3 only while every group is healthy. A drained node may still vote until then.
 //!

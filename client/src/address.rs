@@ -10,8 +10,8 @@ const MIN_HIDDEN_LEN: usize = 32;
 
 /// Normalizes a node address to `host:port`, the form used in the cluster topology.
 ///
-/// Accepts `3000`, `host`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to `127.0.0.1`, and a bare
-/// host to [`DEFAULT_PORT`]. Host names are not resolved.
+/// Accepts `3000`, `host`, `host:3000`, `[::1]:3000` and `http://host:3000`. A bare port refers to
+/// `127.0.0.1`, and a bare host to [`DEFAULT_PORT`]. Host names are not resolved.
 ///
 /// # Errors
 ///

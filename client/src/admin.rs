@@ -306,7 +306,8 @@ impl Client {
         self.execute_write(key.map_or(Target::Any, Target::Key), request, NodeResponse::bytes)
     }
 
-    /// Like [`Client::load`], but waits up to five minutes for a server that restarts. It is for a job that has taken hours.
+    /// Like [`Client::load`], but waits up to five minutes for a server that restarts. It is for a job that
+    /// has taken hours.
     ///
     /// # Errors
     ///
@@ -319,8 +320,8 @@ impl Client {
             .retry_outages(MAX_TIMEOUT, is_closed, || patient.load(Some(key), load, None))
     }
 
-    /// Sends a request of an archiver to the leader of `group`, and returns the reply. The encodings of both are not a stable
-    /// interface.
+    /// Sends a request of an archiver to the leader of `group`, and returns the reply. The encodings of both
+    /// are not a stable interface.
     ///
     /// # Errors
     ///

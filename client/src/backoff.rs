@@ -62,9 +62,9 @@ impl Backoff {
         }
     }
 
-    /// Like [`Backoff::retry`], but gives up only after failures that have lasted for `patience`. An attempt that takes longer
-    /// than that has found the other side available, so its failure begins a new outage. The number of outages is limited too,
-    /// because such an attempt may fail at the same point each time.
+    /// Like [`Backoff::retry`], but gives up only after failures that have lasted for `patience`. An attempt
+    /// that takes longer than that has found the other side available, so its failure begins a new outage.
+    /// The number of outages is limited too, because such an attempt may fail at the same point each time.
     ///
     /// # Errors
     ///

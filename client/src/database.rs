@@ -45,8 +45,8 @@ impl Client {
         })
     }
 
-    /// Returns the number for [`Client::database`] of the database with this name or number. To the token of `shop`, the
-    /// text `0` means `shop`, and `1` means `shop/1`. No request is sent.
+    /// Returns the number for [`Client::database`] of the database with this name or number. To the token of
+    /// `shop`, the text `0` means `shop`, and `1` means `shop/1`. No request is sent.
     ///
     /// # Errors
     ///

@@ -59,8 +59,8 @@ impl Client {
         self.issue_token("/databases", &NewDatabase { secret: Some(secret), ..database.clone() })
     }
 
-    /// Creates a sub-database such as `shop/1`, which the tokens of `shop` reach as number 1. Returns once its policy is in
-    /// effect.
+    /// Creates a sub-database such as `shop/1`, which the tokens of `shop` reach as number 1. Returns once
+    /// its policy is in effect.
     ///
     /// # Errors
     ///
@@ -103,7 +103,8 @@ impl Client {
     }
 
     /// Revokes the tokens of a database that still has `revision`, and starts to delete its keys. The cluster frees the
-    /// name and the number when that is done, and the database is no longer [dropping](crate::api::DatabasePolicy::dropping).
+    /// name and the number when that is done, and the database is no longer
+    /// [dropping](crate::api::DatabasePolicy::dropping).
     ///
     /// # Errors
     ///
@@ -154,7 +155,8 @@ impl Client {
         self.ask_masters(&NodeRequest::idempotent(Method::GET, format!("/databases/{number}?wait=true")))
     }
 
-    /// Returns the settings and the hashed tokens of all databases, for a backup. Their format is not a stable interface.
+    /// Returns the settings and the hashed tokens of all databases, for a backup. Their format is not a
+    /// stable interface.
     ///
     /// # Errors
     ///
@@ -167,7 +169,8 @@ impl Client {
         )
     }
 
-    /// Gives the databases without settings those from [`Client::save_databases`]. Returns the result in the same format.
+    /// Gives the databases without settings those from [`Client::save_databases`]. Returns the result in the
+    /// same format.
     ///
     /// # Errors
     ///
@@ -214,8 +217,8 @@ impl Client {
         }
     }
 
-    /// Returns those of the `unconfirmed` nodes that do not confirm at a second attempt either. One master that hangs can
-    /// delay the heartbeats of all nodes for longer than a request waits.
+    /// Returns those of the `unconfirmed` nodes that do not confirm at a second attempt either. One master
+    /// that hangs can delay the heartbeats of all nodes for longer than a request waits.
     fn ask_again(&self, number: u8, mut unconfirmed: Vec<String>) -> Vec<String> {
         if !unconfirmed.is_empty()
             && let Ok(progress) = self.await_database(number)

@@ -105,12 +105,17 @@ fn read(paths: &[PathBuf]) -> Result<String> {
 fn read_error(path: &Path, error: io::Error) -> Error {
     let name = path.display();
     let hint = match error.kind() {
-        ErrorKind::NotFound => "check the path, or copy the file from the machine on which it was created".to_owned(),
+        ErrorKind::NotFound => {
+            "check the path, or copy the file from the machine on which it was created".to_owned()
+        }
         ErrorKind::PermissionDenied if path.exists() => format!(
-            "let the user of this process read it; for the catstore service, run `sudo chgrp catstore {name} && sudo chmod g+r {name}`"
+            "let the user of this process read it; for the catstore service, run `sudo chgrp catstore \
+             {name} && sudo chmod g+r {name}`"
         ),
         ErrorKind::PermissionDenied => {
-            "this process may not enter its directory; keep the files of the catstore service in /etc/catstore, with mode 755 on that directory".to_owned()
+            "this process may not enter its directory; keep the files of the catstore service in \
+             /etc/catstore, with mode 755 on that directory"
+                .to_owned()
         }
         _ => "it must be a text file, with tokens or in PEM format".to_owned(),
     };

@@ -225,8 +225,8 @@ impl Client {
         )
     }
 
-    /// Makes the first contact without the token, so that a client which lacks the CA does not send it in plaintext to a
-    /// node that requires TLS.
+    /// Makes the first contact without the token, so that a client which lacks the CA does not send it in
+    /// plaintext to a node that requires TLS.
     fn check_transport(&self, address: &str, timeout: Duration) -> Result<(), AttemptError> {
         if self.token.is_none() || !self.cached_view().cluster.is_empty() {
             return Ok(());
@@ -306,8 +306,8 @@ impl Client {
         self.routes().view.clone()
     }
 
-    /// Returns the address of the node that supplied the cached topology. Right after connecting, that is the first of the
-    /// given addresses that has responded.
+    /// Returns the address of the node that supplied the cached topology. Right after connecting, that is the
+    /// first of the given addresses that has responded.
     #[doc(hidden)]
     pub fn contact_address(&self) -> String {
         self.routes().contact.clone()

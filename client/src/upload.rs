@@ -111,11 +111,13 @@ impl Client {
         self.execute(Target::Any, &NodeRequest::idempotent(Method::GET, path), NodeResponse::json)
     }
 
-    /// Discards the unfinished upload that has the `id` in [`Client::uploads`], or all of them. Returns what was discarded.
+    /// Discards the unfinished upload that has the `id` in [`Client::uploads`], or all of them. Returns what
+    /// was discarded.
     ///
     /// # Errors
     ///
-    /// [`ErrorCode::NotFound`] if there is no upload with this ID. Also fails if a group of the database is unavailable.
+    /// [`ErrorCode::NotFound`] if there is no upload with this ID. Also fails if a group of the database is
+    /// unavailable.
     pub fn abort_uploads(&self, id: Option<&str>) -> Result<UploadList> {
         let id = percent_encode(id.unwrap_or("all").as_bytes());
         let path = format!("/uploads/{id}?db={}", self.database_number());

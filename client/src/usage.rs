@@ -31,8 +31,8 @@ impl Client {
     /// Adds up the keys that start with `prefix`. The entries of the result are the largest prefixes that end at the
     /// next `:` or `/`, largest first.
     ///
-    /// The keys are read in steps, each with its own [timeout](crate::ClientBuilder::timeout). A key that exists all the
-    /// while is counted exactly once.
+    /// The keys are read in steps, each with its own [timeout](crate::ClientBuilder::timeout). A key that
+    /// exists all the while is counted exactly once.
     ///
     /// # Errors
     ///

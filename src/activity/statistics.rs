@@ -112,7 +112,8 @@ impl Statistics {
 
     fn add_error(&mut self, error: &str) {
         /// The classes that scripts invent must not crowd these out.
-        const OWN_CLASSES: &str = "CLUSTERDOWN CROSSSLOT ERR EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM TRYAGAIN WRONGPASS WRONGTYPE";
+        const OWN_CLASSES: &str = "CLUSTERDOWN CROSSSLOT ERR EXECABORT LOADING NOAUTH NOPERM NOSCRIPT OOM \
+            TRYAGAIN WRONGPASS WRONGTYPE";
         let is_class = |word: &&str| {
             (1..=MAX_ERROR_CLASS_BYTES).contains(&word.len())
                 && word.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')

@@ -27,7 +27,8 @@ const NODE_ROWS: usize = 50;
 /// A client is slow if it takes this many microseconds of evaluation for each request, and in each second.
 const SLOW_REQUEST_US: f64 = 5000.0;
 const SLOW_CLIENT_US: u64 = 50_000;
-/// A key is hot if it gets this many requests a second, and either this share of all or this multiple of the next key's.
+/// A key is hot if it gets this many requests a second, and either this share of all or this multiple of the
+/// next key's.
 const HOT_KEY_RATE: f64 = 1000.0;
 const HOT_KEY_SHARE: f64 = 0.2;
 const HOT_KEY_FACTOR: f64 = 4.0;
@@ -138,7 +139,8 @@ impl Samples {
         window.samples.retain(|sample| sample.taken_at >= window.start);
     }
 
-    /// Estimates the requests per second of each database. They are rounded up, so that a quiet one does not seem unused.
+    /// Estimates the requests per second of each database. They are rounded up, so that a quiet one does not
+    /// seem unused.
     pub fn request_rates(&self) -> BTreeMap<u8, u64> {
         let window = self.window.lock();
         let mut counts = BTreeMap::<u8, u64>::new();

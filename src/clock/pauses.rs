@@ -1,7 +1,7 @@
 //! Notices when this process gets no CPU: it is stopped, its quota is used up, or its machine is busy or paused.
 //!
-//! A thread wakes at short intervals, called *beats*. It needs almost no CPU, so the scheduler favors it, and it is late only
-//! if the whole process is. The JVM's jHiccup measures pauses in the same way.
+//! A thread wakes at short intervals, called *beats*. It needs almost no CPU, so the scheduler favors it, and
+//! it is late only if the whole process is. The JVM's jHiccup measures pauses in the same way.
 
 use crate::system::{self, CpuHealth};
 use parking_lot::Mutex;
@@ -20,7 +20,8 @@ const SMOOTHING: f64 = 3.0;
 static STARTED: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The nanoseconds since [`STARTED`] that [`running_ns`] has left out.
 static PAUSED_NS: AtomicU64 = AtomicU64::new(0);
-/// The highest reading of [`running_ns`] before the next beat. It makes the clock right for a thread that resumes first.
+/// The highest reading of [`running_ns`] before the next beat. It makes the clock right for a thread that
+/// resumes first.
 static CEILING_NS: AtomicU64 = AtomicU64::new(u64::MAX);
 static CPU_HEALTH: Mutex<CpuHealth> = Mutex::new(CpuHealth { waiting: 0, used: 0, limit: 0 });
 

@@ -1,8 +1,9 @@
 //! The resource model: what a node shares among its callers, and how.
 //!
 //! - There is one identity, the [tenant](crate::access::Tenant).
-//! - There is one accountant. Each resource is a [`Pool`], and [`pools`] lists them with their sizes. Whatever allocates
-//!   memory for a caller takes a [`Reservation`] and stores it beside the memory, so both are released together.
+//! - There is one accountant. Each resource is a [`Pool`], and [`pools`] lists them with their sizes.
+//!   Whatever allocates memory for a caller takes a [`Reservation`] and stores it beside the memory, so both
+//!   are released together.
 //! - There is one rule for shares, [`is_within_share`]. It also divides the connection permits and the leader's queue.
 //!
 //! The leader's evaluation time is the only resource that is divided differently, by its fair queue.

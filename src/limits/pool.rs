@@ -162,8 +162,8 @@ impl Pool {
         is_within_share(tenant, own, more, free) && !(more == free && has_sibling())
     }
 
-    /// Returns how much other tenants hold beyond a full share. One item that is larger than the pool must not keep everyone
-    /// else from using it.
+    /// Returns how much other tenants hold beyond a full share. One item that is larger than the pool must
+    /// not keep everyone else from using it.
     fn overdraft_of_others(&self, held: &BTreeMap<Tenant, usize>, tenant: Tenant) -> usize {
         let share = full_share(self.limit());
         if self.held() <= share || !matches!(self.capacity, Capacity::Bytes(_)) {
@@ -251,7 +251,8 @@ impl Reservation {
         Ok(())
     }
 
-    /// Changes the reservation to `amount`. Fails like [`Reservation::grow`], also if the tenant is still over its share.
+    /// Changes the reservation to `amount`. Fails like [`Reservation::grow`], also if the tenant is still
+    /// over its share.
     pub fn resize(&mut self, amount: usize) -> Result<()> {
         self.set_unchecked(amount.min(self.amount));
         self.grow(amount - self.amount)

@@ -1,20 +1,21 @@
 //! Follows the change feed on behalf of this node's Redis clients, to publish keyspace notifications and to invalidate
 //! client-side caches.
 //!
-//! A client of this node has cached the key `a`, and another client changes `a` through another node. Only the group's log
-//! shows that. So each node runs a *notifier*: a task that watches the log, and tells its own clients. The task exists only while
-//! a client holds an [`Interest`].
+//! A client of this node has cached the key `a`, and another client changes `a` through another node. Only
+//! the group's log shows that. So each node runs a *notifier*: a task that watches the log, and tells its own
+//! clients. The task exists only while a client holds an [`Interest`].
 //!
 //! # Gaps
 //!
-//! A watch can break, and changes are then missed. A cache that misses a change would be wrong for ever, so the notifier flushes
-//! all caches after a gap, and once a second while a group is silent. A notification cannot be made up for, so subscribers are
-//! disconnected after a gap, as they would be by a Redis that restarts.
+//! A watch can break, and changes are then missed. A cache that misses a change would be wrong for ever, so
+//! the notifier flushes all caches after a gap, and once a second while a group is silent. A notification
+//! cannot be made up for, so subscribers are disconnected after a gap, as they would be by a Redis that
+//! restarts.
 //!
 //! # Which notifier serves whom
 //!
-//! A watch cannot start while one of its groups is down, and an application must not depend on the groups of others. So there
-//! are several notifiers:
+//! A watch cannot start while one of its groups is down, and an application must not depend on the groups of
+//! others. So there are several notifiers:
 //!
 //! | Notifier | Follows | Serves |
 //! |---|---|---|
@@ -22,13 +23,14 @@
 //! | Of a sub-database, kept running by that of its parent | The group of the sub-database | The tokens of the parent |
 //! | The *general* one | All groups | All other tokens |
 //!
-//! Until the general notifier can start, its subscribers are served by the notifiers of the databases that their channels name.
+//! Until the general notifier can start, its subscribers are served by the notifiers of the databases that
+//! their channels name.
 //!
 //! # Barriers
 //!
-//! A client that subscribes must get exactly the changes after its `SUBSCRIBE`, although the notifier may lag. The client
-//! therefore waits at a *barrier*: the notifier asks the groups where their logs end, delivers everything up to there, and
-//! then lets the client pass.
+//! A client that subscribes must get exactly the changes after its `SUBSCRIBE`, although the notifier may
+//! lag. The client therefore waits at a *barrier*: the notifier asks the groups where their logs end,
+//! delivers everything up to there, and then lets the client pass.
 
 use super::{Push, Watcher};
 use crate::access::{Caller, Databases};

@@ -48,9 +48,9 @@ impl Router {
         Ok(outcome)
     }
 
-    /// Returns the catalogs whose home this node leads, and that other groups may lack. After a change of the topology, that
-    /// includes the settled ones, because a group may have been promoted from an old replica. This reads from the disk.
-    /// Returns `None` if this node leads no group.
+    /// Returns the catalogs whose home this node leads, and that other groups may lack. After a change of the
+    /// topology, that includes the settled ones, because a group may have been promoted from an old replica.
+    /// This reads from the disk. Returns `None` if this node leads no group.
     pub fn catalogs_to_repair(&self, is_topology_new: bool) -> Option<Vec<LibraryOwner>> {
         let snapshot = self.leading_replica()?.snapshot().ok()?;
         let slots = &snapshot.published.slots;

@@ -337,8 +337,8 @@ impl Router {
         self.started.elapsed()
     }
 
-    /// Calls `use_routes` with the current routes. If this worker can neither execute nor forward requests, also passes an
-    /// error that explains why.
+    /// Calls `use_routes` with the current routes. If this worker can neither execute nor forward requests,
+    /// also passes an error that explains why.
     fn with_routes<T>(
         &self,
         view: &ClusterView,

@@ -149,8 +149,8 @@ impl Router {
     }
 }
 
-/// Completes if a request has waited for some time, and `replica` may no longer be the leader. The sender waits for a node
-/// that shows life, so it must be told to turn to another member.
+/// Completes if a request has waited for some time, and `replica` may no longer be the leader. The sender
+/// waits for a node that shows life, so it must be told to turn to another member.
 async fn leadership_lost(replica: &Replica<Keyspace>) -> Error {
     const CHECK_INTERVAL: Duration = Duration::from_millis(100);
     tokio::time::sleep(FAILOVER_TIMEOUT).await;

@@ -196,8 +196,8 @@ impl Client {
         self.call_while_alive::<E>(address, request, deadline, Duration::MAX).await
     }
 
-    /// Like [`Client::call`], but also fails once the node has sent nothing for `max_silence`. A node that is merely slow
-    /// sends keepalives, and is waited for until `deadline`.
+    /// Like [`Client::call`], but also fails once the node has sent nothing for `max_silence`. A node that is
+    /// merely slow sends keepalives, and is waited for until `deadline`.
     ///
     /// # Errors
     ///

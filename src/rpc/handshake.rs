@@ -6,8 +6,8 @@
 //! 3. The server sends `Welcome` with its own proof, or `Goodbye`.
 //!
 //! A proof is a BLAKE3 hash of the `Hello` and the challenge, keyed with an admin token. It reveals no token, and is
-//! useless on another connection. Later protocol versions must preserve `Hello` and `Goodbye`, so that a version mismatch
-//! can be reported.
+//! useless on another connection. Later protocol versions must preserve `Hello` and `Goodbye`, so that a
+//! version mismatch can be reported.
 
 use super::endpoint::Channel;
 use crate::error::{Error, ErrorCode, Result};

@@ -69,12 +69,12 @@ pub trait Service {
     /// as soon as this returns an ID.
     fn cluster(&self) -> Option<String>;
 
-    /// Returns the keys of the tokens that other nodes may use, or `None` if they need no token. Called every second, so
-    /// that revoking a token closes its connections.
+    /// Returns the keys of the tokens that other nodes may use, or `None` if they need no token. Called every
+    /// second, so that revoking a token closes its connections.
     fn keys(&self) -> Option<Vec<TokenKey>>;
 
-    /// Fails if the connection was meant for another node. Called every second, because a node that has just started does
-    /// not know the others yet, and the client would keep its connection for good.
+    /// Fails if the connection was meant for another node. Called every second, because a node that has just
+    /// started does not know the others yet, and the client would keep its connection for good.
     fn check_recipient(&self, peer: &Peer) -> Result<()>;
 
     /// Completes when connections on `channel` should stop taking requests.

@@ -44,7 +44,8 @@ impl Deployment {
             Deployment::Kubernetes => {
                 let pod = pod_of(host);
                 format!(
-                    "Kubernetes does so; see `kubectl describe pod {pod}`. If the pod was removed on purpose, run `catstore drain {pod}`"
+                    "Kubernetes does so; see `kubectl describe pod {pod}`. If the pod was removed on \
+                     purpose, run `catstore drain {pod}`"
                 )
             }
         }

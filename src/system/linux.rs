@@ -115,8 +115,9 @@ fn parse_mem_total(meminfo: &str) -> Option<u64> {
     line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Returns the directories that may hold the settings of `controller`: those of the cgroups listed in `/proc/self/cgroup`, and
-/// of their ancestors. Inside a container, the process's own cgroup may be mounted as the root. See cgroups(7).
+/// Returns the directories that may hold the settings of `controller`: those of the cgroups listed in
+/// `/proc/self/cgroup`, and of their ancestors. Inside a container, the process's own cgroup may be mounted
+/// as the root. See cgroups(7).
 fn cgroup_dirs(cgroups: &str, controller: &str) -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for line in cgroups.lines() {
@@ -146,7 +147,8 @@ fn cgroup_limits(cgroups: &str, read: impl Fn(&Path) -> Option<String>) -> Vec<u
     limits
 }
 
-/// Returns the CPU quota of the cgroup in `dir`, in percent of one CPU. Without one, v2 reports `max` and v1 reports -1.
+/// Returns the CPU quota of the cgroup in `dir`, in percent of one CPU. Without one, v2 reports `max` and v1
+/// reports -1.
 fn cgroup_cpu_quota(dir: &Path, read: impl Fn(&Path) -> Option<String>) -> Option<u32> {
     let read_v1 = || Some(read(&dir.join("cpu.cfs_quota_us"))? + &read(&dir.join("cpu.cfs_period_us"))?);
     let text = read(&dir.join("cpu.max")).or_else(read_v1)?;

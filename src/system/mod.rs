@@ -1,5 +1,6 @@
-//! The operating system: memory limits, thread helpers that tolerate a failure to spawn, and all that differs between Linux
-//! and macOS. The second is supported for development only, and does without what merely makes a node faster.
+//! The operating system: memory limits, thread helpers that tolerate a failure to spawn, and all that differs
+//! between Linux and macOS. The second is supported for development only, and does without what merely makes
+//! a node faster.
 
 mod deployment;
 #[cfg(target_os = "linux")]
@@ -130,8 +131,9 @@ fn scale_budget(full: usize, memory: u64) -> usize {
     (full as u64 * memory.min(FULL_BUDGET_MEMORY) / FULL_BUDGET_MEMORY) as usize
 }
 
-/// Keeps the system's allocator, which LevelDB uses, from holding on to large buffers. By default, it raises both of these
-/// limits to the largest buffer that was freed, and then keeps that much in each of eight arenas per CPU. See mallopt(3).
+/// Keeps the system's allocator, which LevelDB uses, from holding on to large buffers. By default, it raises
+/// both of these limits to the largest buffer that was freed, and then keeps that much in each of eight
+/// arenas per CPU. See mallopt(3).
 pub fn configure_allocator() {
     #[cfg(target_env = "gnu")]
     for parameter in [libc::M_MMAP_THRESHOLD, libc::M_TRIM_THRESHOLD] {

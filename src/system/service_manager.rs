@@ -6,8 +6,8 @@ use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
-/// A process that has not failed after this long counts as started. It may be waiting for machines that the operator has yet
-/// to start.
+/// A process that has not failed after this long counts as started. It may be waiting for machines that the
+/// operator has yet to start.
 const START_TIME: Duration = Duration::from_secs(5);
 
 /// Reports in a few seconds that this process has started, if it is still running then.

@@ -193,8 +193,8 @@ pub struct TopRow {
     pub load: Load,
 }
 
-/// The response to `GET /top`, which is estimated from a sample of the last ten seconds. Each list has the rows with the
-/// most requests and those with the most evaluation time, in descending order of requests.
+/// The response to `GET /top`, which is estimated from a sample of the last ten seconds. Each list has the
+/// rows with the most requests and those with the most evaluation time, in descending order of requests.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Top {
     /// All requests that the token may see.

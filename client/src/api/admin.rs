@@ -64,8 +64,8 @@ pub struct RebalanceRequest {
     pub accept_fewer_copies: bool,
 }
 
-/// The body of `POST /admin/settings`, which changes the settings of the whole cluster. A field that is `None` keeps its value.
-/// The reply has the same type, with the new value of every field.
+/// The body of `POST /admin/settings`, which changes the settings of the whole cluster. A field that is
+/// `None` keeps its value. The reply has the same type, with the new value of every field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClusterSettings {
@@ -120,8 +120,8 @@ pub struct PromoteRequest {
     pub accept_data_loss: bool,
 }
 
-/// The body of `POST /admin/recover`, which makes one server the only master after the others have lost their quorum. The
-/// reply is a list of findings for the operator.
+/// The body of `POST /admin/recover`, which makes one server the only master after the others have lost their
+/// quorum. The reply is a list of findings for the operator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoverRequest {
     /// Reports the findings without changing anything.

@@ -52,8 +52,8 @@ pub fn check_database_name(name: &str) -> Result<()> {
     Err(Error::new(ErrorCode::BadRequest, detail).hint(format!("{parent} itself is number 0 to its tokens")))
 }
 
-/// Returns the sub-databases of `parent`, including those that are being dropped: the number of each in the cluster, and
-/// the number that the tokens select.
+/// Returns the sub-databases of `parent`, including those that are being dropped: the number of each in the
+/// cluster, and the number that the tokens select.
 pub fn sub_databases(
     databases: &BTreeMap<u8, DatabaseSettings>,
     parent: u8,
@@ -155,7 +155,8 @@ pub struct DatabaseDeclaration {
     /// All declared tokens. Those of an earlier declaration that are not among them are revoked, and tokens that were
     /// issued in other ways stay. With `None`, no token changes.
     pub tokens: Option<Vec<DeclaredToken>>,
-    /// If set, a database that exists is changed only if it has this [revision](DatabasePolicy::revision). None has `(0, 0)`.
+    /// If set, a database that exists is changed only if it has this [revision](DatabasePolicy::revision).
+    /// None has `(0, 0)`.
     pub if_revision: Option<(u64, u64)>,
 }
 
@@ -263,8 +264,8 @@ pub struct DatabaseProgress {
     pub obstacle: Option<String>,
     /// The migrations of its slots.
     pub migrations: Vec<MigrationStatus>,
-    /// The addresses of the nodes that have not confirmed this request. They use the earlier names and tokens until they
-    /// hear from a master.
+    /// The addresses of the nodes that have not confirmed this request. They use the earlier names and tokens
+    /// until they hear from a master.
     pub unconfirmed: Vec<String>,
 }
 
@@ -310,7 +311,8 @@ pub struct IssuedToken {
     pub token: String,
     /// `redis://default:TOKEN@HOST:PORT`, or `rediss://` with TLS.
     pub url: String,
-    /// Whether the address in the URL is known to stand for all nodes. Otherwise it is the one that the request was sent to.
+    /// Whether the address in the URL is known to stand for all nodes. Otherwise it is the one that the
+    /// request was sent to.
     pub is_address_shared: bool,
     /// Whether the cluster has a token file. Without one, a client that sends no token is an administrator.
     pub has_token_file: bool,

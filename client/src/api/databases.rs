@@ -76,7 +76,8 @@ pub struct DatabasePolicy {
     pub dropping: bool,
     /// How often a database with this number has been dropped. Its tokens see nothing of other generations.
     pub generation: u32,
-    /// Set in a sub-database. Its tokens, placement, libraries, channels, notifications and time are those of the parent.
+    /// Set in a sub-database. Its tokens, placement, libraries, channels, notifications and time are those of
+    /// the parent.
     pub parent: Option<Parent>,
     /// The `notify-keyspace-events` of its tokens, with one bit for each letter.
     pub notify_flags: u16,
@@ -163,10 +164,11 @@ pub struct DatabaseStatus {
     pub requests_per_second: u64,
     /// The lookups of keys since the nodes have started.
     pub lookups: Lookups,
-    /// The share of its group's time that its writes and its cleanup have taken in the last few seconds, in percent. If it
-    /// is spread, this is the largest share.
+    /// The share of its group's time that its writes and its cleanup have taken in the last few seconds, in
+    /// percent. If it is spread, this is the largest share.
     pub time_percent: u8,
-    /// Whether it takes the most time in its group and wants more than its share, so that the writes of other databases are delayed.
+    /// Whether it takes the most time in its group and wants more than its share, so that the writes of other
+    /// databases are delayed.
     pub holds_up_others: bool,
     /// Whether a write has been rejected at the limit in the last ten seconds.
     pub rejects_writes: bool,

@@ -146,8 +146,8 @@ impl Item {
         matches!(self, Item::Value(_) | Item::Field { .. } | Item::Scored { .. } | Item::Entry { .. })
     }
 
-    /// Returns the memory that an item with strings of these `lengths` takes, in bytes. All limits on items and on pages
-    /// of items use this measure.
+    /// Returns the memory that an item with strings of these `lengths` takes, in bytes. All limits on items
+    /// and on pages of items use this measure.
     pub fn size_of(lengths: impl IntoIterator<Item = usize>) -> usize {
         const BYTES_PER_STRING: usize = 64;
         lengths.into_iter().map(|length| BYTES_PER_STRING + length).sum()

@@ -80,8 +80,8 @@ pub use verification::{Comparison, MAX_REPORTED_KEYS, Verification, Verification
 #[doc(hidden)]
 pub use view::{ClusterView, GroupView, MemberView};
 
-/// With this request header, the token of a database uses the numbers of the cluster, as other tokens do. Without it, its
-/// database is number 0.
+/// With this request header, the token of a database uses the numbers of the cluster, as other tokens do.
+/// Without it, its database is number 0.
 #[doc(hidden)]
 pub const NUMBERS_HEADER: &str = "Catstore-Numbers";
 

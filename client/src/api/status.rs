@@ -59,7 +59,8 @@ pub struct WorkerReport {
     pub last_index: u64,
     /// The term of the last log entry.
     pub last_term: u64,
-    /// When the last applied entry was written, in Unix milliseconds. `None` if there is none, or the worker is not open.
+    /// When the last applied entry was written, in Unix milliseconds. `None` if there is none, or the worker
+    /// is not open.
     pub last_write_ms: Option<u64>,
     /// The group incarnation that the worker belongs to. 0 means unset and is treated as 1.
     pub incarnation: u64,
@@ -69,7 +70,8 @@ pub struct WorkerReport {
     pub snapshot_shortage_bytes: Option<u64>,
     /// The slots that the group owns, according to the applied state.
     pub slots: SlotSet,
-    /// Examples of commands that have used database 0 as a whole. While there are any, the group does not let it spread.
+    /// Examples of commands that have used database 0 as a whole. While there are any, the group does not let
+    /// it spread.
     pub whole_uses: Vec<String>,
     /// Progress of the group's outgoing migration. Only the leader reports it.
     pub migration: Option<MigrationProgress>,
@@ -217,8 +219,8 @@ pub struct SnapshotProgress {
 }
 
 impl SnapshotProgress {
-    /// Estimates the seconds that remain. Returns `None` until the rate is known, and once the snapshot has turned out to be
-    /// larger than expected.
+    /// Estimates the seconds that remain. Returns `None` until the rate is known, and once the snapshot has
+    /// turned out to be larger than expected.
     pub fn remaining_seconds(&self) -> Option<u64> {
         let bytes = self.total_bytes.checked_sub(self.bytes).filter(|bytes| *bytes > 0)?;
         bytes.checked_div(self.bytes_per_second)

@@ -454,9 +454,7 @@ fn scan_follows_pagination() {
             () if request.line.contains("after=b") => {
                 "{\"keys\":[{\"key\":\"c\",\"version\":1,\"size\":0,\"modified\":0,\"content_type\":\"\"}]}"
             }
-            () => {
-                "{\"keys\":[{\"key\":\"b\",\"version\":1,\"size\":0,\"modified\":0,\"content_type\":\"\"}],\"after\":\"b\"}"
-            }
+            () => r#"{"keys":[{"key":"b","version":1,"size":0,"modified":0,"content_type":""}],"after":"b"}"#,
         };
         respond("200 OK", "Content-Type: application/json\r\n", body)
     });

@@ -91,8 +91,8 @@ impl Recipients {
         Recipients { ids: (tenant, 0)..=(tenant, u64::MAX), ..Recipients::all() }
     }
 
-    /// Selects the subscribers that may have existed `age_ms` before `time_ms`. Another node has measured the age, so this
-    /// allows for rounding and for the drift of its clock.
+    /// Selects the subscribers that may have existed `age_ms` before `time_ms`. Another node has measured the
+    /// age, so this allows for rounding and for the drift of its clock.
     pub(super) fn of_the_past(time_ms: u64, age_ms: u64) -> Recipients {
         let min_age_ms = (age_ms - age_ms / 10).saturating_sub(100);
         let latest_ms = if min_age_ms == 0 { u64::MAX } else { time_ms.saturating_sub(min_age_ms) };

@@ -1,8 +1,8 @@
 //! The ordered stream of messages from this node to another one.
 //!
 //! A *parcel* stays in the link's queue until the peer has confirmed it, and is sent again after a failure. The peer
-//! recognizes a repetition by its sequence number. If the queue outgrows its limit, it is dropped, and the peer is told of
-//! the *gap*, so that it can disconnect its subscribers.
+//! recognizes a repetition by its sequence number. If the queue outgrows its limit, it is dropped, and the
+//! peer is told of the *gap*, so that it can disconnect its subscribers.
 
 use super::hub::MAX_BACKLOG_BYTES;
 use super::{MAX_BATCH_BYTES, MAX_SILENCE, PubSub, nodes_of};

@@ -85,8 +85,8 @@ impl Mailbox {
         self.queue.lock().deliveries.len()
     }
 
-    /// Returns whether messages were dropped, because the subscriber or its node was too slow. If so, the subscriber must be
-    /// disconnected.
+    /// Returns whether messages were dropped, because the subscriber or its node was too slow. If so, the
+    /// subscriber must be disconnected.
     pub fn is_closed(&self) -> bool {
         self.queue.lock().is_closed
     }
@@ -105,8 +105,8 @@ impl Mailbox {
         }
     }
 
-    /// Appends a delivery, or closes the mailbox if it already holds `max_bytes` besides the delivery that is being sent.
-    /// Returns whether it was appended.
+    /// Appends a delivery, or closes the mailbox if it already holds `max_bytes` besides the delivery that is
+    /// being sent. Returns whether it was appended.
     pub(super) fn push(&self, shared: &Arc<SharedDelivery>, max_bytes: usize) -> bool {
         let mut queue = self.queue.lock();
         let in_transit = queue.deliveries.front().map_or(0, |shared| shared.bytes);

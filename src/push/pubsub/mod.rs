@@ -1,8 +1,8 @@
 //! Pub/sub across the cluster.
 //!
 //! A subscription is stored only in the [`Hub`] of the node that its client is connected to. A publisher's node
-//! sends each message over a [`link`] to every other node, and adds up the receivers that they report. A subscriber gets a
-//! message once, or is disconnected, unless the publisher's node fails.
+//! sends each message over a [`link`] to every other node, and adds up the receivers that they report. A
+//! subscriber gets a message once, or is disconnected, unless the publisher's node fails.
 //!
 //! A publisher waits for all nodes before it continues, except for those that are slow. Their messages queue, and their
 //! receivers are not counted.
@@ -45,8 +45,8 @@ const MAX_SILENCE: Duration = Duration::from_secs(1);
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_CHANNEL_BYTES: usize = 2048;
 const MAX_BATCH_BYTES: usize = 5 << 20;
-/// The steps of pattern matching, and the deliveries, that a batch may take on a network thread. The rest of it moves to the
-/// blocking pool.
+/// The steps of pattern matching, and the deliveries, that a batch may take on a network thread. The rest of
+/// it moves to the blocking pool.
 const MAX_INLINE_STEPS: u64 = 64 << 10;
 /// Maximum number of senders whose last sequence number is remembered.
 const MAX_SENDERS: usize = 4096;
@@ -61,8 +61,8 @@ pub struct PubSub {
     links: Mutex<HashMap<String, Arc<Link>>>,
     /// Shared by all links, so that the numbers still increase if one is replaced.
     last_sequence: AtomicU64,
-    /// The sequence number of the last parcel from each sender. It is locked while a shipment is delivered, so that a later
-    /// one cannot overtake it.
+    /// The sequence number of the last parcel from each sender. It is locked while a shipment is delivered,
+    /// so that a later one cannot overtake it.
     received: AsyncMutex<HashMap<u64, u64>>,
     /// Held while a batch is delivered on the blocking pool.
     slow_delivery: Arc<AsyncMutex<()>>,

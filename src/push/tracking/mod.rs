@@ -178,7 +178,8 @@ impl Tracking {
 
     /// Tells the clients about `changes`. The keys that match one prefix share a message.
     ///
-    /// The work is up to clients times keys, so the table is locked for one of either at a time, and other tasks run between.
+    /// The work is up to clients times keys, so the table is locked for one of either at a time, and other
+    /// tasks run between.
     pub(super) async fn invalidate(&self, changes: &[&KeyChange]) {
         let mut turn = Turn::start_shared();
         let mut by_prefix: BTreeMap<&[u8], Vec<&KeyChange>> = BTreeMap::new();

@@ -1,7 +1,8 @@
 //! Finds the group that owns a slot, and the member of that group to try next.
 //!
 //! There are three sources for the owner of a slot: the view, the node's own replica, and the
-//! [departures](crate::kv::Departure) in replies. Any of them can be the oldest, so one rule orders them: a group's word
+//! [departures](crate::kv::Departure) in replies. Any of them can be the oldest, so one rule orders
+//! them: a group's word
 //! counts only while the view has not [recorded](ClusterView::has_recorded) the migration that it comes from.
 //!
 //! A member learns its own group's leader from its replica. For other groups, a node relies on the view and on hints

@@ -115,9 +115,9 @@ impl Router {
         }
     }
 
-    /// Returns a time, in Unix milliseconds, that separates the writes before this call from those after it in a continuous
-    /// backup of `database`, or of all databases. It is read from the leaders' clocks. Returns `None` if the cluster is not
-    /// archived.
+    /// Returns a time, in Unix milliseconds, that separates the writes before this call from those after it
+    /// in a continuous backup of `database`, or of all databases. It is read from the leaders' clocks.
+    /// Returns `None` if the cluster is not archived.
     pub async fn restore_point(&self, caller: &Caller, database: Option<u8>) -> Option<u64> {
         /// A read and a write can see clocks that differ by a millisecond.
         const MARGIN_MS: u64 = 2;
@@ -242,8 +242,8 @@ impl Router {
         }
     }
 
-    /// Sends `command`, which must be safe to repeat, to the owners of `slots`, and folds the replies with `add`, until they
-    /// cover `scope`. Also returns the maximum lag among the replies.
+    /// Sends `command`, which must be safe to repeat, to the owners of `slots`, and folds the replies with
+    /// `add`, until they cover `scope`. Also returns the maximum lag among the replies.
     async fn ask_owners<T: Default>(
         &self,
         caller: &Caller,

@@ -1,8 +1,8 @@
 //! The batches that one connection has submitted to this node's replica, without waiting for their commits in between.
 //!
-//! [`Window`] decides which batch may be submitted. The results are handed out in the order of submission. If a batch did not
-//! simply commit, nothing more is submitted: all batches in flight get their responses, and then an ordinary
-//! [`Pipeline`] finishes each in turn.
+//! [`Window`] decides which batch may be submitted. The results are handed out in the order of submission. If
+//! a batch did not simply commit, nothing more is submitted: all batches in flight get their responses, and
+//! then an ordinary [`Pipeline`] finishes each in turn.
 
 use super::window::{Admission, Shape, Window};
 use super::{Pipeline, Router};
@@ -55,8 +55,8 @@ pub enum Progress {
 pub enum Finished<'a> {
     /// All its transactions have these results.
     Committed { results: Vec<Result<Outcome>>, cost: Cost },
-    /// This pipeline delivers the results, and first executes whatever remains. The caller must do so before it takes the
-    /// next batch, and must not submit another until all have been taken.
+    /// This pipeline delivers the results, and first executes whatever remains. The caller must do so before
+    /// it takes the next batch, and must not submit another until all have been taken.
     Interrupted { rest: Box<Pipeline<'a>>, cost: Cost },
 }
 
@@ -85,8 +85,8 @@ impl InFlight {
         self.batches.is_empty()
     }
 
-    /// Takes the remaining transactions of `pipeline` and submits them. Returns `false`, and takes nothing, if the pipeline
-    /// must execute them itself, once nothing is in flight.
+    /// Takes the remaining transactions of `pipeline` and submits them. Returns `false`, and takes nothing,
+    /// if the pipeline must execute them itself, once nothing is in flight.
     pub async fn submit(&mut self, pipeline: &mut Pipeline<'_>) -> bool {
         let (shape, replica) = self.shape_of(pipeline);
         let (Admission::Submit { term }, Some(replica)) = (self.window.admit(shape), replica) else {
@@ -138,8 +138,8 @@ impl InFlight {
         (shape, Some(replica))
     }
 
-    /// Waits until the oldest batch has its response or, if `wants_room` is set, until another batch may be submitted. A
-    /// batch must be in flight. Cancel safe.
+    /// Waits until the oldest batch has its response or, if `wants_room` is set, until another batch may be
+    /// submitted. A batch must be in flight. Cancel safe.
     pub async fn wait(&mut self, wants_room: bool) -> Progress {
         let InFlight { window, batches, proposal } = self;
         let mut response = pin!(batches[0].wait());
@@ -164,8 +164,8 @@ impl InFlight {
         .await
     }
 
-    /// Waits for all responses, publishes their messages, and charges their memory. Call it before anything slow, such as
-    /// waiting for the client to read.
+    /// Waits for all responses, publishes their messages, and charges their memory. Call it before anything
+    /// slow, such as waiting for the client to read.
     pub async fn complete_all(&mut self, router: &Router) {
         for batch in &mut self.batches {
             batch.complete(router).await;
@@ -200,8 +200,8 @@ impl InFlight {
         })
     }
 
-    /// Records that the batch which was taken last has been answered. The next one then gets the time that it would have had
-    /// if it had waited for that.
+    /// Records that the batch which was taken last has been answered. The next one then gets the time that it
+    /// would have had if it had waited for that.
     pub fn restart_timeout(&mut self) {
         if let Some(next) = self.batches.front_mut() {
             next.started_at = Instant::now();

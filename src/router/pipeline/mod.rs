@@ -381,8 +381,8 @@ impl Pipeline<'_> {
     }
 }
 
-/// Returns whether an attempt has outlasted its deadline only because the leader was busy. Without a response, it must be
-/// later than a timer can be.
+/// Returns whether an attempt has outlasted its deadline only because the leader was busy. Without a
+/// response, it must be later than a timer can be.
 fn was_extended(has_response: bool, deadline: Instant) -> bool {
     if has_response { Instant::now() + REPLY_MARGIN > deadline } else { deadline.elapsed() > REPLY_MARGIN }
 }
@@ -400,8 +400,8 @@ fn complete(
     dispatcher.complete(id, result);
 }
 
-/// Reserves the memory that a request of `bytes` takes while it waits for another node: its state, and an encoded copy. A
-/// large request has been charged to [`pools::REQUESTS`] already.
+/// Reserves the memory that a request of `bytes` takes while it waits for another node: its state, and an
+/// encoded copy. A large request has been charged to [`pools::REQUESTS`] already.
 pub(super) fn reserve_waiting(tenant: Tenant, bytes: usize) -> Result<Reservation> {
     const STATE_BYTES: usize = 2 << 10;
     pools::FORWARDS.reserve(tenant, STATE_BYTES + bytes.min(UNCHARGED_BYTES))

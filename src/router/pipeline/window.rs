@@ -1,14 +1,15 @@
 //! Decides which batches of one connection may be in flight together. No I/O.
 //!
-//! A client that shares its connection sends `INCR a`, and a moment later `INCR b`. If the second *batch* waited for the
-//! commit of the first, it would take up to two rounds of consensus. The leader therefore accepts it as soon as the first has
-//! been *proposed*: evaluated completely, and given its place in the log. The commands must still take effect in order:
+//! A client that shares its connection sends `INCR a`, and a moment later `INCR b`. If the second *batch*
+//! waited for the commit of the first, it would take up to two rounds of consensus. The leader therefore
+//! accepts it as soon as the first has been *proposed*: evaluated completely, and given its place in the log.
+//! The commands must still take effect in order:
 //!
 //! - The queue never holds two batches of a connection, so its lanes cannot reorder them.
-//! - A batch names the term in which its predecessor was proposed, and is rejected in any other. If the predecessor is lost,
-//!   so is the batch, by Raft's log matching property, and both are repeated in order.
-//! - A batch that follows another goes whole to the replica. A snapshot lacks the writes in flight, so `GET a` would return
-//!   the old value there.
+//! - A batch names the term in which its predecessor was proposed, and is rejected in any other. If the
+//!   predecessor is lost, so is the batch, by Raft's log matching property, and both are repeated in order.
+//! - A batch that follows another goes whole to the replica. A snapshot lacks the writes in flight, so
+//!   `GET a` would return the old value there.
 //! - A batch runs alone if the router may cut it short or repeat it, because the replica would report it as complete.
 
 /// With more batches in flight, they only get smaller.

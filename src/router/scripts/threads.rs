@@ -20,7 +20,8 @@ pub(in crate::router) struct ScriptThreads {
 }
 
 impl ScriptThreads {
-    /// Runs `work`, which must own a reservation from [`pools::SCRIPT_THREADS`]. It keeps running if the future is dropped.
+    /// Runs `work`, which must own a reservation from [`pools::SCRIPT_THREADS`]. It keeps running if the
+    /// future is dropped.
     pub(in crate::router) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T> + Send + 'static,

@@ -17,8 +17,8 @@ use futures_util::future::{LocalBoxFuture, ready};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The size of the slices while memory is plentiful. A connection holds a copy of one or two, which still fit in the CPU
-/// cache.
+/// The size of the slices while memory is plentiful. A connection holds a copy of one or two, which still fit
+/// in the CPU cache.
 const IDLE_SLICE_BYTES: usize = 128 << 10;
 
 /// Part of a value, together with its memory reservation.

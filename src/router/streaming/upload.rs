@@ -4,8 +4,9 @@
 //! write, so it follows leader changes and migrations, and a final command assembles the chunks into the value. An
 //! upload needs a few MiB of memory, and the body is read no faster than it is stored.
 //!
-//! Nobody can resume such an upload, so its chunks must go when the request ends in any other way. That includes a reset
-//! connection, after which the request's future is dropped without running again. A task of its own therefore does that.
+//! Nobody can resume such an upload, so its chunks must go when the request ends in any other way. That
+//! includes a reset connection, after which the request's future is dropped without running again. A task of
+//! its own therefore does that.
 
 use crate::access::{Caller, Tenant};
 use crate::api::Condition;
