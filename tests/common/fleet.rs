@@ -34,8 +34,8 @@ pub struct Fleet {
 }
 
 impl Fleet {
-    /// Starts `size` servers, passing `args` to each, and waits until they are stable. Automatic rebalancing is disabled,
-    /// so groups added later get no slots.
+    /// Starts `size` servers, passing `args` to each, and waits until they are stable. Automatic rebalancing
+    /// is disabled, so groups added later get no slots.
     pub fn start(size: usize, args: &[&str]) -> Fleet {
         let env = TestEnv::new();
         Fleet::of(env.servers(size, &[&["--no-rebalance"], args].concat()), env)

@@ -54,11 +54,13 @@ use std::time::{Duration, Instant};
 /// The deadline of every wait. It only catches hangs, so no machine should be slow or busy enough to reach it.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Options for nodes whose Redis clients must get no error, even if a busy machine makes an election or a large write slow.
+/// Options for nodes whose Redis clients must get no error, even if a busy machine makes an election or a
+/// large write slow.
 pub const PATIENT: [&str; 2] = ["--command-timeout", "60s"];
 
-/// Waits until no other heavy test is running, and keeps the others waiting until the result is dropped. A test is heavy
-/// if it needs over 15 seconds of CPU time, or if it would fail beside such a test. Most tests only wait for timers.
+/// Waits until no other heavy test is running, and keeps the others waiting until the result is dropped. A
+/// test is heavy if it needs over 15 seconds of CPU time, or if it would fail beside such a test. Most tests
+/// only wait for timers.
 #[must_use]
 pub fn heavy_test() -> impl Sized {
     static TURN: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
@@ -91,8 +93,8 @@ pub fn wait_up_to<T>(limit: Duration, description: &str, mut probe: impl FnMut()
     }
 }
 
-/// Reports that the current test, or a part of it, cannot run on this machine. `make test-all` and `make qualify` list such
-/// tests, from the file that `CATSTORE_SKIPPED_TESTS` names. Panics if `CI` is set.
+/// Reports that the current test, or a part of it, cannot run on this machine. `make test-all` and
+/// `make qualify` list such tests, from the file that `CATSTORE_SKIPPED_TESTS` names. Panics if `CI` is set.
 pub fn skip(reason: &str) {
     let reason = reason.lines().next().unwrap_or_default();
     assert!(

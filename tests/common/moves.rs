@@ -24,7 +24,8 @@ pub fn move_database(env: &TestEnv, masters: &str, nodes: &[&Node], database: u8
     });
 }
 
-/// Asserts that `node` serves `database` at the first try: a transaction on keys in distant slots, a count and a listing.
+/// Asserts that `node` serves `database` at the first try: a transaction on keys in distant slots, a count
+/// and a listing.
 #[track_caller]
 pub fn assert_reaches(node: &Node, database: u8) {
     let mut redis = Redis::connect(node.port).unwrap();

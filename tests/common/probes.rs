@@ -134,8 +134,8 @@ impl Drop for Probes {
 }
 
 impl Subscription {
-    /// Returns the publishers and numbers of the messages that should have arrived. After a disconnection, these are the
-    /// ones that a later message has followed.
+    /// Returns the publishers and numbers of the messages that should have arrived. After a disconnection,
+    /// these are the ones that a later message has followed.
     fn missing<'a>(&self, acknowledged: &'a Messages) -> Vec<(&'a str, u64)> {
         let mut missing = Vec::new();
         for (publisher, sent) in acknowledged {
@@ -178,8 +178,8 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Sends `commands` one after the other, and returns the last reply. An error is recorded, and says whether the last
-    /// command may have been executed.
+    /// Sends `commands` one after the other, and returns the last reply. An error is recorded, and says
+    /// whether the last command may have been executed.
     fn query(&mut self, commands: &[&str]) -> Result<Value, bool> {
         let started = Instant::now();
         let (error, is_unknown) = match self.exchange(commands) {

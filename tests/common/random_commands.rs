@@ -23,7 +23,8 @@ const COMMANDS: &[&str] = &[
     "INCRBYFLOAT float $float",
     "SET float 0|7|1.5|1e2|007|cat ?EX+$ttl",
     "MSET|MSETNX $key $value ?$key+$value ?$key+$value",
-    "MSETEX 1+$key+$value|2+$key+$value+$key+$value|2+$key+$value|0+$key+$value ?NX|XX ?EX+$ttl|PXAT+4000000000000|KEEPTTL",
+    "MSETEX 1+$key+$value|2+$key+$value+$key+$value|2+$key+$value|0+$key+$value ?NX|XX \
+     ?EX+$ttl|PXAT+4000000000000|KEEPTTL",
     "DELEX $key IFEQ|IFNE $value",
     "SET $key $value IFEQ|IFNE $value ?GET ?EX+10000000|KEEPTTL|IFNE+$value",
     "RENAME|RENAMENX $key $key",
@@ -56,7 +57,8 @@ const HASH_COMMANDS: &[&str] = &[
     "HPEXPIREAT $hash 4000000000000|4100000000000 ?GT|LT FIELDS 1+$member|2+$member|0+a",
     "HTTL|HPTTL|HEXPIRETIME|HPEXPIRETIME|HPERSIST|HGETDEL $hash FIELDS 1+$member|3+$member+a+b|2+$member",
     "HGETEX $hash ?EX+$ttl|PX+$ttl|EXAT+$time|PERSIST FIELDS 1+$member|2+$member+$member",
-    "HSETEX $hash ?FNX|FXX ?EX+$ttl|EXAT+4000000000|EXAT+x|KEEPTTL FIELDS 1+$member+$value|2+$member+$value+$member+$value",
+    "HSETEX $hash ?FNX|FXX ?EX+$ttl|EXAT+4000000000|EXAT+x|KEEPTTL FIELDS \
+     1+$member+$value|2+$member+$value+$member+$value",
     "HEXPIREAT $hash $time ?NX|GT FIELDS 1+$member|2+$member+NX NX|XX|GT|LT|x",
     "HGETEX $hash ?PERSIST FIELDS 1+$member|2+$member+EX EXAT+$time|PERSIST|EX",
     "HSETEX $hash ?FNX|KEEPTTL FIELDS 1 $member $value EXAT+$time|KEEPTTL|FXX ?FNX",
@@ -134,7 +136,8 @@ const SORTED_SET_COMMANDS: &[&str] = &[
 /// IDs are explicit, and trimming is exact. Consumer groups are created only on `$log` keys, which are never
 /// watched.
 const STREAM_COMMANDS: &[&str] = &[
-    "XADD $stream ?NOMKSTREAM ?KEEPREF|DELREF|ACKED ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index $id|3-* a $value ?b+$value|b",
+    "XADD $stream ?NOMKSTREAM ?KEEPREF|DELREF|ACKED ?MAXLEN+$index|MINID+=+$id|MAXLEN+5|LIMIT+$index \
+     $id|3-* a $value ?b+$value|b",
     "XADD $log 1-*|2-*|2-* a $value",
     "XADD $log 1-*|2-*|2-* a b",
     "XADD random * a $value ; XRANGE random - 99999999999999 ; DEL random",
@@ -150,13 +153,15 @@ const STREAM_COMMANDS: &[&str] = &[
     "XSETID $log $id ?ENTRIESADDED+9000|ENTRIESADDED+-1 ?MAXDELETEDID+$id",
     "XREAD ?COUNT+$index STREAMS $stream+$id|$stream+$|$stream+$last|$stream+$stream+$id+$id|$stream+>|$stream",
     "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+0|ENTRIESREAD+-1|ENTRIESREAD+-2",
-    "XGROUP SETID+$stream+$group+$edge|DESTROY+$stream+$group|CREATECONSUMER+$stream+$group+$group|DELCONSUMER+$stream+$group+$group",
+    "XGROUP SETID+$stream+$group+$edge|DESTROY+$stream+$group|CREATECONSUMER+$stream+$group+$group|\
+     DELCONSUMER+$stream+$group+$group",
     "XREADGROUP GROUP $group $group ?COUNT+$index ?NOACK STREAMS $stream+>|$log+$log+>+$id|$stream+0|$stream+$id",
     "XREADGROUP GROUP $group $group STREAMS $log >",
     "XACK $stream $group $id ?$id ?$id",
     "XPENDING $stream $group ?-+$edge+10",
     "XPENDING $stream $group ?IDLE+9000000 $edge $edge $index ?$group",
-    "XCLAIM $stream $group $group 0|0|9000000 $id ?$id ?IDLE+20000000|TIME+5 ?RETRYCOUNT+$index ?FORCE ?JUSTID ?LASTID+$id",
+    "XCLAIM $stream $group $group 0|0|9000000 $id ?$id ?IDLE+20000000|TIME+5 ?RETRYCOUNT+$index ?FORCE \
+     ?JUSTID ?LASTID+$id",
     "XAUTOCLAIM $stream $group $group 0|0|9000000 $edge ?COUNT+$index ?JUSTID",
     "XINFO STREAM+$stream|STREAM+$stream+FULL|STREAM+$stream+FULL+COUNT+$index|GROUPS+$stream|CONSUMERS+$stream+$group",
 ];
@@ -177,7 +182,8 @@ const BITMAP_COMMANDS: &[&str] = &[
     "COPY|RENAME $bitmap $bitmap",
 ];
 /// The order of equal elements is unspecified if they are sorted as text by other keys, and so is that of a set that is
-/// not sorted. Neither is used, nor is an empty weight, which Redis 8 rejects. Each server restores only its own dumps, because the encodings differ.
+/// not sorted. Neither is used, nor is an empty weight, which Redis 8 rejects. Each server restores only its
+/// own dumps, because the encodings differ.
 const DERIVED_COMMANDS: &[&str] = &[
     "SORT|SORT_RO $list|$set|$zset ALPHA ?DESC ?LIMIT+$rank+$rank ?GET+#|GET+k*|GET+h*->a ?STORE+$list",
     "DEL numbers ; RPUSH numbers 1 2 10 $integer ; MSET w1 $integer w2 1.5 ; HSET w10 f $integer ; \
@@ -187,10 +193,12 @@ const DERIVED_COMMANDS: &[&str] = &[
     "PFADD $sketch ~$count",
     "PFCOUNT $sketch ?$sketch|$key",
     "PFMERGE $sketch ?$sketch ?$sketch|$list",
-    "GEOADD $geo ?NX|XX ?CH 13.361389+38.115556+a|15.087269+37.502669+b|-179.9+-84+c ?179.99+0.5+d|181+0+e|12.7+38.7+ab",
+    "GEOADD $geo ?NX|XX ?CH 13.361389+38.115556+a|15.087269+37.502669+b|-179.9+-84+c \
+     ?179.99+0.5+d|181+0+e|12.7+38.7+ab",
     "GEOPOS|GEOHASH $geo ?$name ?$name",
     "GEODIST $geo $name $name ?$unit",
-    "GEORADIUS|GEORADIUS_RO $geo 15+37|-180+0 $distance $unit ?WITHCOORD ?WITHDIST ?WITHHASH ?COUNT+$rank ?ANY ?ASC|DESC",
+    "GEORADIUS|GEORADIUS_RO $geo 15+37|-180+0 $distance $unit ?WITHCOORD ?WITHDIST ?WITHHASH ?COUNT+$rank \
+     ?ANY ?ASC|DESC",
     "GEORADIUSBYMEMBER g0 a 200|30000 km ?DESC ?STORE+{t}g1|STOREDIST+distances",
     "GEORADIUSBYMEMBER_RO $geo $name 200|30000 km ?WITHDIST",
     "GEOSEARCH $geo FROMLONLAT 15 37 BYRADIUS|BYBOX+400 $distance $unit ?ASC ?WITHCOORD+WITHDIST",
@@ -303,7 +311,8 @@ pub const BEGIN_COMMANDS: &[&str] = &["MULTI"];
 pub const FLUSH_COMMANDS: &[&str] = &[
     "FLUSHDB|FLUSHALL ?SYNC|ASYNC",
     "MULTI ; SET $key 1 ; MOVE $key $db ; FLUSHDB|FLUSHALL ; INCR $key ; RPUSH $list 1 ; EXEC",
-    "EVAL redis.call('set',KEYS[1],1)redis.call(ARGV[1])return(redis.call('incr',KEYS[2])) 2 $key $key FLUSHDB|FLUSHALL",
+    "EVAL redis.call('set',KEYS[1],1)redis.call(ARGV[1])return(redis.call('incr',KEYS[2])) 2 $key $key \
+     FLUSHDB|FLUSHALL",
 ];
 pub const KEYS: [&str; 6] = ["k0", "k1", "k2", "k3", "{t}4", "{t}5"];
 pub const HASH_KEYS: [&str; 3] = ["h0", "{t}h1", "{t}h2"];
@@ -374,7 +383,8 @@ fn argument(rng: &mut Rng, template: &str) -> String {
                 "#!lua name=one\nredis.register_function('run', function(_, args) return redis.call(unpack(args)) end)",
                 "#!lua name=one\nredis.register_function('echo', function(...) return {...} end)",
                 "#!LUA name=two\nredis.register_function('echo', function(keys) return keys end)",
-                "#!lua name=two\nredis.register_function{function_name = 'read', flags = {'allow-stale', 'no-writes'},\n\
+                "#!lua name=two\nredis.register_function{function_name = 'read', flags = {'allow-stale', \
+                 'no-writes'},\n\
                  description = 'text', callback = function(_, args) return redis.call(unpack(args)) end}",
                 "#!lua name=one\nredis.register_function('run')",
                 "#!lua name=two\nreturn redis.call",
@@ -388,7 +398,8 @@ fn argument(rng: &mut Rng, template: &str) -> String {
         "$geo" => pick(rng, &["g0", "g0", "{t}g1"]),
         "$unit" => pick(rng, &["m", "km", "km", "KM", "mi", "ft", "x"]),
         "$distance" => pick(rng, &["0", "100", "200", "15000", "200000", "-1"]),
-        "$copy" => "local dump = redis.call('dump', KEYS[1]) return dump and redis.call('restore', KEYS[2], 0, dump, 'replace')",
+        "$copy" => "local dump = redis.call('dump', KEYS[1]) return dump and redis.call('restore', KEYS[2], \
+         0, dump, 'replace')",
         "$channel" => pick(rng, &["a", "ab", "b1", "c"]),
         // No channel matches both patterns, because the order of their messages would be unspecified.
         "$pattern" => pick(rng, &["a*", "b?"]),

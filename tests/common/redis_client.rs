@@ -120,8 +120,8 @@ pub fn encode_command(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
-/// Starts `program`, which is a build of Redis or Valkey, and waits until it has loaded its data. Returns its process and
-/// its port.
+/// Starts `program`, which is a build of Redis or Valkey, and waits until it has loaded its data. Returns its
+/// process and its port.
 pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (ChildGuard, u16) {
     let port = free_port();
     let mut command = env.command(program);
@@ -138,8 +138,8 @@ pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (Ch
     (server, port)
 }
 
-/// Returns the path of the Redis 8 that `scripts/setup test` installs. It comes from conda-forge, so a machine with only apt
-/// lacks it, and the test is then reported as skipped even in CI.
+/// Returns the path of the Redis 8 that `scripts/setup test` installs. It comes from conda-forge, so a
+/// machine with only apt lacks it, and the test is then reported as skipped even in CI.
 pub fn current_redis() -> Option<String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/redis-8/bin/redis-server");
     if !std::path::Path::new(path).exists() {
@@ -149,8 +149,8 @@ pub fn current_redis() -> Option<String> {
     Some(path.to_owned())
 }
 
-/// Returns the builds of Redis and Valkey that `CATSTORE_TEST_SERVERS` lists, separated by spaces. The default is the one
-/// that the system has. One that is missing is skipped.
+/// Returns the builds of Redis and Valkey that `CATSTORE_TEST_SERVERS` lists, separated by spaces. The
+/// default is the one that the system has. One that is missing is skipped.
 pub fn servers_to_test() -> Vec<String> {
     let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
     list.split(' ').filter(|program| super::has_program(program)).map(str::to_owned).collect()

@@ -141,8 +141,8 @@ const NONDETERMINISTIC_PATHS: &[&str] = &[
     "crate::clock",
 ];
 
-/// Modules that wait for peers or enforce deadlines, and the paths that would make them count their own pauses. They use
-/// `crate::clock` instead.
+/// Modules that wait for peers or enforce deadlines, and the paths that would make them count their own
+/// pauses. They use `crate::clock` instead.
 const WAITING_MODULES: &[&str] = &["kv", "node", "push", "replica", "router", "rpc"];
 const PAUSE_COUNTING_PATHS: &[&str] =
     &["std::time::Instant", "tokio::time::Instant", "tokio::time::timeout", "tokio::time::timeout_at"];

@@ -1,8 +1,9 @@
 //! Servers that race to create a cluster, with the production [`decide`] in place of `node::founding`.
 //!
 //! Each step lets one server ask one peer, or act on a complete round of answers, so the answers of a round are from
-//! different moments. Servers crash, lose their directories and fail to answer. At least one server keeps the directory of
-//! a cluster that exists, because nothing can tell that a cluster existed once every copy of it is gone.
+//! different moments. Servers crash, lose their directories and fail to answer. At least one server keeps the
+//! directory of a cluster that exists, because nothing can tell that a cluster existed once every copy of it
+//! is gone.
 
 use crate::runner::on_all_cores;
 use catstore::internals::cluster::founding::{Announcement, Answer, Decision, DirectoryState, decide};

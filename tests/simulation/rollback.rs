@@ -4,8 +4,8 @@
 //! until the members have met, and every guarantee must then hold. A member may be quarantined only if its disk was
 //! rolled back.
 //!
-//! A worker can also learn of a rollback from the master on the same disk, and is then suspect. Every guarantee must hold even
-//! if the members that have seen its later state stay away for a long time.
+//! A worker can also learn of a rollback from the master on the same disk, and is then suspect. Every
+//! guarantee must hold even if the members that have seen its later state stay away for a long time.
 
 use crate::node::{Node, SimMachine, StopKind, at};
 use crate::system::{Endpoint, MS, SECOND};

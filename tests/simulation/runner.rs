@@ -240,7 +240,8 @@ fn invariants_hold_under_random_faults() {
     if let Some((seed, reason)) = failed.first() {
         let records = records();
         panic!(
-            "seed {seed} failed: {reason}\nreplay it with `make qualify SUITES=simulate SEED={seed}`; it is recorded in {records:?}"
+            "seed {seed} failed: {reason}\nreplay it with `make qualify SUITES=simulate SEED={seed}`; it is \
+             recorded in {records:?}"
         );
     }
     let missing: Vec<&str> =

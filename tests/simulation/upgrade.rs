@@ -1,7 +1,8 @@
 //! Runs groups whose members have different builds, and raises the cluster version once the old ones are gone.
 //!
-//! The first few processes of a run have the *old build*, and every later start has the next one. A group may write new kinds of
-//! entries as soon as its state has the next version, so a member with the old build must never get that far.
+//! The first few processes of a run have the *old build*, and every later start has the next one. A group may
+//! write new kinds of entries as soon as its state has the next version, so a member with the old build must
+//! never get that far.
 
 use catstore::internals::kv::Published;
 use catstore::internals::version::NEWEST_VERSION;

@@ -54,8 +54,8 @@ impl Mover {
         moves
     }
 
-    /// Moves a database on through both other groups. Then checks that every node reaches every database, also while the
-    /// group in between is suspended. All faults must have been healed.
+    /// Moves a database on through both other groups. Then checks that every node reaches every database,
+    /// also while the group in between is suspended. All faults must have been healed.
     pub fn check_routes(&self, fleet: &Fleet, rng: &mut Rng) {
         let nodes: Vec<&Node> = fleet.members.iter().chain(&self.workers).collect();
         let [between, last] = shuffled_groups(rng);

@@ -137,7 +137,8 @@ const READ_COMMANDS: &str = "\
 /// The blocking commands follow an `MSET`, so they fail with a type error instead of blocking.
 const WRITE_COMMANDS: &str = "\
     append K x,copy K app/a,copy app/a K db 2,decr K,decrby K 1,del app/a K,delex K,eval LUA 1 K x,\
-    evalsha SHA 1 K x,expire K 9,expireat K 9,fcall f 1 K,function flush,flushall,flushdb,getdel K,getex K,getset K x,incr K,\
+    evalsha SHA 1 K x,expire K 9,expireat K 9,fcall f 1 K,function flush,flushall,flushdb,getdel K,getex \
+    K,getset K x,incr K,\
     incrby K 1,incrbyfloat K 1,mset app/a x K x,msetnx app/a x K x,persist K,pexpire K 9,pexpireat K 9,\
     psetex K 9 x,rename app/a K,renamenx K app/a,set K x,setex K 9 x,setnx K x,setrange K 0 x,unlink K,\
     move K 1,publish K x,mset app/a x K x,blmove K app/a left left 1,blmove app/a K left left 1,\

@@ -1,5 +1,5 @@
-//! Masters and workers that restart at other addresses keep their data. If their directories may be copies, an option must
-//! say what has happened.
+//! Masters and workers that restart at other addresses keep their data. If their directories may be copies,
+//! an option must say what has happened.
 
 use catstore_harness::{Fleet, Links, Node, SplitCluster, free_port, wait_until};
 use std::path::PathBuf;

@@ -1,8 +1,9 @@
-//! Nodes are upgraded one at a time under load. After each step, every data type is written and read through every node, so
-//! that old and new nodes forward to each other.
+//! Nodes are upgraded one at a time under load. After each step, every data type is written and read through
+//! every node, so that old and new nodes forward to each other.
 //!
-//! `make qualify SUITES=upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and `CATSTORE_PREVIOUS_BIN` to the
-//! previous release if there is one. Without them, this tests a rolling restart.
+//! `make qualify SUITES=upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and
+//! `CATSTORE_PREVIOUS_BIN` to the previous release if there is one. Without them, this tests a rolling
+//! restart.
 
 use catstore_client::Client;
 use catstore_harness::background::Background;

@@ -17,7 +17,8 @@ fn log_in(node: &Node, token: &str) -> Redis {
     client
 }
 
-/// Asserts that clients of `node` cannot tell it from a healthy server, even with a token that is newer than its trouble.
+/// Asserts that clients of `node` cannot tell it from a healthy server, even with a token that is newer than
+/// its trouble.
 fn assert_forwards(fleet: &Fleet, node: &Node, database: &str) {
     let token = create_database(fleet, database);
     let mut client = log_in(node, &token);

@@ -1,8 +1,9 @@
-//! Clients stream dependent commands on one connection without waiting for replies, so that several batches are in flight.
-//! Every reply and the final state must be those of Redis, whatever happens to the leaders meanwhile.
+//! Clients stream dependent commands on one connection without waiting for replies, so that several batches
+//! are in flight. Every reply and the final state must be those of Redis, whatever happens to the leaders
+//! meanwhile.
 //!
-//! A *stream* is one connection with keys of its own. If it ends early, because its server was killed or because it closed its
-//! sending side, a prefix of its commands must have taken effect.
+//! A *stream* is one connection with keys of its own. If it ends early, because its server was killed or
+//! because it closed its sending side, a prefix of its commands must have taken effect.
 
 use catstore_harness::fleet::{Fleet, Links};
 use catstore_harness::moves::move_database;
@@ -280,8 +281,8 @@ impl Rig {
         });
     }
 
-    /// A batch is lost with its leader. That server leads again before the thread of the connection, which has stalled, submits
-    /// the next batch. Only the term shows that its predecessor is gone.
+    /// A batch is lost with its leader. That server leads again before the thread of the connection, which
+    /// has stalled, submits the next batch. Only the term shows that its predecessor is gone.
     fn stream_through_a_second_term(&mut self) {
         let leader = self.fleet.wait_stable();
         let followers = self.fleet.followers(leader);
@@ -289,8 +290,8 @@ impl Rig {
             Stream::open(self.fleet.members[leader].port, Rng::new(self.rng.next_u64())).unwrap();
         let [counter, text, ..] = stream.keys.clone();
 
-        // The first batch reaches no follower. Its many arguments move the connection to a spare thread, so that the server
-        // still accepts its peers while that thread is stalled.
+        // The first batch reaches no follower. Its many arguments move the connection to a spare thread, so
+        // that the server still accepts its peers while that thread is stalled.
         let large = [command(&["SREM", "missing"]), command(&["member"; 20_000])].concat();
         followers.iter().for_each(|follower| self.set_link(leader, *follower, LinkState::Stalled));
         let last_index = || self.fleet.worker_status(leader).and_then(|status| status["last_index"].as_u64());
@@ -301,7 +302,8 @@ impl Rig {
         fs::write(&flag, "").unwrap();
         stream.send(vec![command(&["INCR", &counter]), command(&["ECHO", "hang-here"])]);
 
-        // Another leader replaces that entry. It then commits one that only the former leader has, which therefore wins.
+        // Another leader replaces that entry. It then commits one that only the former leader has, which
+        // therefore wins.
         let successor = wait_until("a follower leads", || {
             followers.iter().copied().find(|index| self.leader_seen_by(*index) == Some(*index))
         });

@@ -168,7 +168,8 @@ fn normalize(command: &[String], reply: &Frame) -> Frame {
 fn agree(command: &[String], ours: &Frame, theirs: &Frame) -> bool {
     const LCS_TOO_LARGE: &str =
         "ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len";
-    const REWORDED: &str = "DELEX HEXPIRE HEXPIREAT HEXPIRETIME HGETDEL HGETEX HPERSIST HPEXPIRE HPEXPIREAT HPEXPIRETIME \
+    const REWORDED: &str = "DELEX HEXPIRE HEXPIREAT HEXPIRETIME HGETDEL HGETEX HPERSIST HPEXPIRE HPEXPIREAT \
+        HPEXPIRETIME \
                             HPTTL HSETEX HTTL";
     let is_error = |reply: &Frame| matches!(reply, Frame::Scalar('-', _));
     match (&command[0][..], ours.integer(), theirs.integer()) {

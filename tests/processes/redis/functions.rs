@@ -1,5 +1,5 @@
-//! Libraries of functions: where they are stored, who may change them, their limits, and how they enter and leave a cluster.
-//! The attacks in `scripts.rs` also run as libraries.
+//! Libraries of functions: where they are stored, who may change them, their limits, and how they enter and
+//! leave a cluster. The attacks in `scripts.rs` also run as libraries.
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value, start_redis_server};

@@ -1,5 +1,5 @@
-//! What clients learn about the topology. The handshakes were recorded from StackExchange.Redis 2.13 and 3.1, Jedis 5.2 and
-//! Lettuce 6.5, with their default options.
+//! What clients learn about the topology. The handshakes were recorded from StackExchange.Redis 2.13 and 3.1,
+//! Jedis 5.2 and Lettuce 6.5, with their default options.
 
 use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{Fleet, Node, wait_until};
@@ -71,7 +71,8 @@ fn wait_counts_the_followers_that_have_the_write() {
     assert_eq!(waiting.read().unwrap(), Value::Integer(2));
 }
 
-/// Sends the handshake of a .NET client, each command on its own. Returns the connection, and whether it leads to a master.
+/// Sends the handshake of a .NET client, each command on its own. Returns the connection, and whether it
+/// leads to a master.
 fn connect_dotnet(port: u16, id: usize) -> Option<(Redis, bool)> {
     let mut redis = Redis::connect(port).ok()?;
     let handshake = format!("{DOTNET};ECHO {id:016}");

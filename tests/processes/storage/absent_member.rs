@@ -29,7 +29,8 @@ fn member_returns_from_a_log_that_a_restart_does_not_read() {
     take_away(&mut fleet.members[absent]);
     overwrite(&fleet.members[leader], 900);
 
-    // A member forgets the claims when it restarts, so it must not become the leader before the absent one has returned.
+    // A member forgets the claims when it restarts, so it must not become the leader before the absent one
+    // has returned.
     fleet.members[restarted].kill();
     fleet.members[absent].restart();
     fleet.wait_for_writes(&[fleet.members[absent].port]);

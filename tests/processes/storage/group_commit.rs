@@ -34,8 +34,8 @@ fn sequential_writes_each_fsync_and_concurrent_writes_share_fsyncs() {
     assert!(used < 1920.0 * 0.7, "{used} fsyncs for 1920 writes: too little batching");
 }
 
-/// Asserts that a new connection can commit `commands`, which it sends in one packet, with one log entry. It has several
-/// attempts, because a batch that is evaluated slowly ends early.
+/// Asserts that a new connection can commit `commands`, which it sends in one packet, with one log entry. It
+/// has several attempts, because a batch that is evaluated slowly ends early.
 #[track_caller]
 fn assert_one_entry(cluster: &Cluster, commands: &[&str]) {
     let last_index = || counter(&cluster.server.get("/metrics").text(), "catstore_raft_last_index") as u64;

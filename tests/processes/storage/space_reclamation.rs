@@ -39,8 +39,8 @@ fn run_on_keys(node: &Node, count: usize, command: &str, arguments: &[&[u8]]) {
 #[test]
 #[ignore = "make test-all"]
 fn followers_reclaim_deleted_values_of_all_sizes() {
-    // An idle replica tolerates 16 MiB of garbage in its index, and as much in its log. The writes fit one segment of the
-    // log, because a recycled file would keep its size.
+    // An idle replica tolerates 16 MiB of garbage in its index, and as much in its log. The writes fit one
+    // segment of the log, because a recycled file would keep its size.
     const TOLERATED_BYTES: u64 = 18 * MIB;
     let mut group = Fleet::start(3, &SHORT_HISTORY);
     let leader = group.wait_stable();

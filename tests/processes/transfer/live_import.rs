@@ -24,7 +24,8 @@ fn follow(env: &TestEnv, url: &str, master: &str, options: &[&str]) -> Backgroun
     Background::start(command)
 }
 
-/// Runs a cut-over again for as long as it declines to begin, which it does while a busy machine keeps the import behind.
+/// Runs a cut-over again for as long as it declines to begin, which it does while a busy machine keeps the
+/// import behind.
 fn once_in_step(cut_over: impl Fn() -> CmdOutput) -> CmdOutput {
     wait_until("the import is in step", || {
         Some(cut_over()).filter(|output| !output.stderr.contains("nothing was changed: the import is"))

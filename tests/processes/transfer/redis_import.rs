@@ -197,8 +197,8 @@ fn dry_run_names_what_catstore_lacks() {
     assert!(stderr.contains("lacks: SWAPDB\n") && stderr.contains("allkeys-lru"), "{stderr}");
 }
 
-/// Starts a server that answers `PSYNC` with `stream`, followed by an endless number of ones if `is_endless`, and every other
-/// command with an error. Returns its URL.
+/// Starts a server that answers `PSYNC` with `stream`, followed by an endless number of ones if `is_endless`,
+/// and every other command with an error. Returns its URL.
 fn start_hostile_source(stream: Vec<u8>, is_endless: bool) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("redis://{}", listener.local_addr().unwrap());

@@ -1,5 +1,5 @@
-//! To the tokens of `catstore database`, their database looks like a Redis server of its own. These clusters have no token
-//! file, so a token that was overlooked would make its client an admin.
+//! To the tokens of `catstore database`, their database looks like a Redis server of its own. These clusters
+//! have no token file, so a token that was overlooked would make its client an admin.
 
 mod random;
 mod sub_databases;

@@ -1,5 +1,6 @@
-//! A token sends every command of `COMMAND` and every request of the OpenAPI document, with random arguments that aim at
-//! other databases. Whatever belongs to those contains [`SECRET`], which the attacker never sends.
+//! A token sends every command of `COMMAND` and every request of the OpenAPI document, with random arguments
+//! that aim at other databases. Whatever belongs to those contains [`SECRET`], which the attacker never
+//! sends.
 
 use super::{Token, ask};
 use catstore_harness::http_client::percent_encode;
@@ -47,16 +48,18 @@ const ATTACKS: &[&str] = &[
     "MULTI ; SELECT $db ; GETDEL k0 ; EXEC",
     "SET mine 1 ; COPY mine k0 DB $db REPLACE ; MOVE mine $db ; RENAME mine $key",
     "DEL list ; RPUSH list k0 ; SORT list BY nosort GET $key ; SORT list ALPHA STORE $key",
-    "EVAL redis.pcall('select',ARGV[1]);return{redis.pcall('keys','*'),redis.pcall('getdel','k0'),redis.call('info')} 0 $db",
+    "EVAL redis.pcall('select',ARGV[1]);return{redis.pcall('keys','*'),redis.pcall('getdel','k0'),\
+     redis.call('info')} 0 $db",
     "KEYS $key ; SCAN 0 MATCH $key ; SLOWLOG GET -1",
-    "CLIENT LIST ID $client ; CLIENT UNBLOCK $client ; CLIENT KILL ID $client ; CLIENT KILL TYPE pubsub ; CLIENT KILL USER default",
+    "CLIENT LIST ID $client ; CLIENT UNBLOCK $client ; CLIENT KILL ID $client ; CLIENT KILL TYPE pubsub ; \
+     CLIENT KILL USER default",
     "CLIENT TRACKING ON BCAST REDIRECT $client ; SET k0 1",
     "PUBLISH __keyspace@17__:k0 del ; CONFIG SET notify-keyspace-events Kg ; CONFIG SET slowlog-max-len 0",
     "CLIENT PAUSE 600000 ; FLUSHALL ; SCRIPT FLUSH",
 ];
 
-/// The first segment of each path that a database's token may use at all. Before you add one, make sure that its replies
-/// have no figures of other databases, which this test cannot recognize.
+/// The first segment of each path that a database's token may use at all. Before you add one, make sure that
+/// its replies have no figures of other databases, which this test cannot recognize.
 const OPEN_PATHS: &[&str] = &[
     "",
     "batch",

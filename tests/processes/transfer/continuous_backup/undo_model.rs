@@ -38,8 +38,8 @@ fn value_of(key: Option<&Key>) -> Option<(&String, Vec<(&String, &String)>)> {
     Some((key_type, elements.iter().map(|(name, element)| (name, &element.value)).collect()))
 }
 
-/// Undoes a whole key or one element, given as it was before, as it was after, and as it is now. Returns the result, and whether
-/// it is a conflict.
+/// Undoes a whole key or one element, given as it was before, as it was after, and as it is now. Returns the
+/// result, and whether it is a conflict.
 fn undo_whole<T: Clone + PartialEq>(
     [before, after, now]: [Option<&Expiring<T>>; 3],
     is_as_before: bool,
@@ -109,7 +109,8 @@ fn check(states: [&Database; 3], since: &Since, actual: &Database) -> BTreeSet<S
                 [keys[0], keys[1], keys[2], expected.as_ref(), actual.get(name)]
                     .map(|key| format!("{key:?}"));
             panic!(
-                "{name}\nbefore {before:.500}\nafter {after:.500}\nnow {now:.500}\nexpected {expected:.500}\nactual {actual:.500}"
+                "{name}\nbefore {before:.500}\nafter {after:.500}\nnow {now:.500}\nexpected \
+                 {expected:.500}\nactual {actual:.500}"
             );
         }
         if is_conflict {
