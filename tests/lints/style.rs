@@ -1,6 +1,7 @@
-//! Rejects three ways of packing several steps into one expression, in all Rust files of the repository.
+//! Rejects three ways of packing several steps into one expression, and lines that are far too
+//! long, in all Rust files of the repository.
 //!
-//! The checks work on tokens, so they also see the code inside macros such as `select!` and `proptest!`.
+//! The first checks work on tokens, so they also see the code inside macros such as `select!` and `proptest!`.
 
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
@@ -12,6 +13,11 @@ use std::path::{Path, PathBuf};
 const TUPLE_LET: &str = "`let (a, b) = (x, y);`: write one `let` for each variable";
 const TUPLE_ASSIGNMENT: &str = "`(a, b) = ...`: write one assignment for each variable";
 const BLIND_FILTER: &str = "`.filter(|_| condition)`: write an `if`";
+const LONG_LINE: &str =
+    "far over the width of 110: wrap the comment, or continue the string with a backslash";
+
+/// rustfmt wraps neither comments nor strings, so a few columns more than its width are tolerated.
+const MAX_COLUMNS: usize = 120;
 
 #[test]
 fn sources_take_one_step_at_a_time() {
@@ -43,6 +49,7 @@ fn checker_detects_violations() {
         ("match x { 0 => (a, b) = call(), _ => {} }", TUPLE_ASSIGNMENT),
         ("let set = |x| (a, b) = x;", TUPLE_ASSIGNMENT),
         ("select! { x = f() => { (a, b) = x; } }", TUPLE_ASSIGNMENT),
+        (&format!("f(\"{}\")", "x".repeat(MAX_COLUMNS)), LONG_LINE),
         ("x.filter(|_| c)", BLIND_FILTER),
         ("x.filter(move |_unused: &u8| c)", BLIND_FILTER),
         ("assert!(x.filter(|()| c).is_some())", BLIND_FILTER),
@@ -92,7 +99,18 @@ fn collect_sources(dir: &Path, files: &mut Vec<PathBuf>) {
 fn check(source: &str) -> Vec<(usize, &'static str)> {
     let mut violations = Vec::new();
     check_tokens(&tokenize(source.parse().expect("valid Rust source")), &mut violations);
+    for (index, line) in source.lines().enumerate() {
+        if is_too_long(line) {
+            violations.push((index + 1, LONG_LINE));
+        }
+    }
     violations
+}
+
+/// A raw string and a row of a table cannot be wrapped.
+fn is_too_long(line: &str) -> bool {
+    let is_table_row = line.trim_start_matches([' ', '/', '!']).starts_with('|') && line.ends_with('|');
+    line.chars().count() > MAX_COLUMNS && !is_table_row && !line.contains("r#\"")
 }
 
 struct Token {
