@@ -450,18 +450,17 @@ fn invalid_keys_are_rejected_locally() {
 #[test]
 fn scan_follows_pagination() {
     let node = single_node_cluster(|request| {
-        let body = match () {
-            () if request.line.contains("after=b") => {
-                "{\"keys\":[{\"key\":\"c\",\"version\":1,\"size\":0,\"modified\":0,\"content_type\":\"\"}]}"
-            }
-            () => r#"{"keys":[{"key":"b","version":1,"size":0,"modified":0,"content_type":""}],"after":"b"}"#,
+        let body = if request.line.contains("after=x%2Fb") {
+            r#"{"keys":[{"key":"x/c","version":1,"size":0,"modified":0,"content_type":""}]}"#
+        } else {
+            r#"{"keys":[{"key":"x/b","version":1,"size":0,"modified":0,"content_type":""}],"after":"x/b"}"#
         };
         respond("200 OK", "Content-Type: application/json\r\n", body)
     });
     let client = client(&node.address);
     let keys: Vec<_> = client.scan("x/").map(|entry| entry.unwrap().key.0).collect();
-    assert_eq!(keys, [b"b", b"c"]);
-    assert_eq!(node.requests()[1].line, "GET /kv?prefix=x%2F&after=b&limit=1000 HTTP/1.1");
+    assert_eq!(keys, [b"x/b", b"x/c"]);
+    assert_eq!(node.requests()[1].line, "GET /kv?prefix=x%2F&after=x%2Fb&limit=1000 HTTP/1.1");
 }
 
 #[test]
