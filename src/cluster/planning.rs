@@ -53,7 +53,7 @@ pub struct GroupReports {
     pub leader: Option<WorkerReport>,
     /// The report with the latest Raft configuration, even if its sender is now down.
     pub latest_config: Option<WorkerReport>,
-    /// The disks of the members, unless they have been down for longer than `--dead-after`.
+    /// The disks of the members, unless they have been down for longer than the setting `dead-after`.
     pub disks: Vec<Disk>,
 }
 

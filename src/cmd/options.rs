@@ -6,7 +6,6 @@ use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_database_name, find_database, is_database_token};
 use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
-use crate::cluster::topology::MIN_DEAD_AFTER_MS;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -472,26 +471,6 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
 /// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
-}
-
-/// Parses `--dead-after` into milliseconds.
-pub fn parse_dead_after(text: &str) -> Result<u64, String> {
-    const MIN: Duration = Duration::from_millis(MIN_DEAD_AFTER_MS);
-    match parse_duration(text) {
-        Ok(duration) if duration >= MIN => Ok(duration.as_millis() as u64),
-        _ => Err(format!("expected a time of at least {MIN:?}, such as 10m")),
-    }
-}
-
-/// Parses `--move-rate` into bytes per second, or 0 for `auto`.
-pub fn parse_move_rate(text: &str) -> Result<u64, String> {
-    if text == "auto" {
-        return Ok(0);
-    }
-    match parse_size(text)? {
-        0 => Err("expected at least 1; `catstore settings --rebalance off` stops automatic moves".to_owned()),
-        rate => Ok(rate as u64),
-    }
 }
 
 fn parse_command_timeout(text: &str) -> Result<Duration, String> {

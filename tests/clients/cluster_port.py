@@ -65,7 +65,8 @@ def check_benchmark(server):
 
 def main():
     with ClusterWithPorts() as cluster, contextlib.ExitStack() as stack:
-        first = cluster.found(3, "--no-rebalance")
+        first = cluster.found(3)
+        cluster.run("settings", "--rebalance", "off")
         for server in first:
             wait_until("the server is healthy", lambda: call(server.cluster_port, "PING"))
         ports = [server.cluster_port for server in first]

@@ -20,7 +20,9 @@ impl Cluster {
     /// Like [`Cluster::start`], passing `args` to the server.
     pub fn start_with(args: &[&str]) -> Cluster {
         let env = TestEnv::new();
-        Cluster::of(env.server(&[&["--no-rebalance"], args].concat()), env)
+        let server = env.server(args);
+        server.stop_rebalancing();
+        Cluster::of(server, env)
     }
 
     /// Wraps a server that was started in `env`.
@@ -32,10 +34,7 @@ impl Cluster {
     pub fn gateway(&self) -> &Node {
         self.gateway.get_or_init(|| {
             // Automatic rebalancing would give the gateway slots.
-            let tokens = self.server.spec.option("--token-file");
-            let mut args = vec!["settings", "--rebalance", "off"];
-            args.extend(tokens.iter().flat_map(|file| ["--token-file", file]));
-            self.run(&args).assert_exit(0);
+            self.server.stop_rebalancing();
             self.add_group()
         })
     }
@@ -74,7 +73,8 @@ impl SplitCluster {
     /// Like [`SplitCluster::start`], passing `args` to the worker.
     pub fn start_with(args: &[&str]) -> SplitCluster {
         let env = TestEnv::new();
-        let master = env.start("master", &["--no-rebalance"]);
+        let master = env.master();
+        master.stop_rebalancing();
         let worker = env.worker_with(&master, args);
         SplitCluster { worker, master, env }
     }

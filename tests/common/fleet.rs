@@ -38,13 +38,15 @@ impl Fleet {
     /// is disabled, so groups added later get no slots.
     pub fn start(size: usize, args: &[&str]) -> Fleet {
         let env = TestEnv::new();
-        Fleet::of(env.servers(size, &[&["--no-rebalance"], args].concat()), env)
+        let fleet = Fleet::of(env.servers(size, args), env);
+        fleet.members[0].stop_rebalancing();
+        fleet
     }
 
     /// Starts three servers, which give half of their slots to a [second group](Fleet::add_second_group).
-    pub fn start_rebalancing(args: &[&str]) -> Fleet {
+    pub fn start_rebalancing() -> Fleet {
         let env = TestEnv::new();
-        Fleet::of(env.servers(3, args), env)
+        Fleet::of(env.servers(3, &[]), env)
     }
 
     /// Wraps servers that were started in `env`, and waits until they are stable.

@@ -88,6 +88,14 @@ impl NodeSpec {
         self.args.iter().skip_while(|arg| *arg != name).nth(1).cloned()
     }
 
+    /// Returns the first admin token in the node's `--token-file`.
+    fn admin_token(&self) -> Option<String> {
+        let path = self.cwd.join(self.option("--token-file")?);
+        let text = std::fs::read_to_string(path).expect("read the token file");
+        let line = text.lines().find_map(|line| line.strip_prefix("admin "))?;
+        line.split_whitespace().next().map(str::to_owned)
+    }
+
     /// Builds the command without running it.
     pub fn command(&self) -> Command {
         let mut command = Command::new(if self.cgroup_procs.is_some() { "/bin/sh" } else { &self.program });
@@ -304,6 +312,33 @@ impl Node {
         Session::new(self.port)
             .send(method, path, headers, body)
             .unwrap_or_else(|error| panic!("{method} {path} on port {}: {error}\n{}", self.port, self.log()))
+    }
+
+    /// Changes settings of the cluster, as `catstore settings` does. `change` is the body of `POST /admin/settings`.
+    #[track_caller]
+    pub fn change_settings(&self, change: serde_json::Value) {
+        let authorization = self.spec.admin_token().map(|token| format!("Bearer {token}"));
+        let mut headers = vec![("Content-Type", "application/json")];
+        headers.extend(authorization.as_deref().map(|value| ("Authorization", value)));
+        let body = change.to_string();
+        // The masters may be electing their leader.
+        let reply = wait_until("the masters answer", || {
+            let reply = self.request("POST", "/admin/settings", &headers, Some(body.as_bytes()));
+            (reply.status != 503).then_some(reply)
+        });
+        reply.assert_status(200);
+    }
+
+    /// Turns automatic rebalancing off, so that groups that are added later get no slots.
+    #[track_caller]
+    pub fn stop_rebalancing(&self) {
+        self.change_settings(serde_json::json!({"rebalance": false}));
+    }
+
+    /// Limits the bandwidth of moves, in bytes per second.
+    #[track_caller]
+    pub fn set_move_rate(&self, rate: u64) {
+        self.change_settings(serde_json::json!({"move_rate": rate}));
     }
 
     /// Sends `GET path`.

@@ -106,8 +106,7 @@ impl TenantCluster {
         let lines =
             [ADMIN, MONITOR, READER, WRITER].map(|token| format!("{} {}\n", token.role, token.secret));
         std::fs::write(env.path("cwd/tokens"), lines.concat()).expect("write the token file");
-        let spec =
-            |_| adjust(env.node_spec("server", free_port(), &["--token-file", "tokens", "--no-rebalance"]));
+        let spec = |_| adjust(env.node_spec("server", free_port(), &["--token-file", "tokens"]));
         let cluster = TenantCluster {
             gateway: OnceLock::new(),
             servers: found_cluster((0..size).map(spec).collect()),
@@ -123,6 +122,7 @@ impl TenantCluster {
             };
             statuses.iter().all(is_settled).then_some(())
         });
+        cluster.servers[0].stop_rebalancing();
         for (database, token) in
             [(0, TENANT_READER), (0, TENANT_WRITER), (1, DATABASE_WRITER), (2, BYSTANDER)]
         {

@@ -41,7 +41,8 @@ def move_database_1(cluster):
 
 
 def run_while_migrating(cluster, command):
-    cluster.found(1, "--no-rebalance", *SMALL_CACHE)
+    cluster.found(1, *SMALL_CACHE)
+    cluster.run("settings", "--rebalance", "off")
     # Every server is drained in its turn, so the clients connect to a master.
     cluster.entry = cluster.add("master", "--join", cluster.port)
     log = cluster.directory / "migrations"

@@ -221,7 +221,8 @@ impl Simulation {
 fn master_manages_many_groups() {
     let total = setting("GROUP_COUNT", 2.0) as u32;
     let env = TestEnv::new();
-    let master = env.start("master", &["--replicas", &REPLICAS.to_string()]);
+    let master = env.master();
+    master.change_settings(serde_json::json!({"replicas": REPLICAS}));
     let mut connection = Connection::open(master.port);
     connection.send(Kind::Call, Method::Announce as u8, 1, &());
     let Announcement { instance_id, .. } =

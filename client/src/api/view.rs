@@ -87,7 +87,7 @@ pub struct MemberView {
     /// Whether the worker is running, or `None` if the node that supplied the view does not know.
     #[serde(default)]
     pub alive: Option<bool>,
-    /// False if the member has been down for longer than `--dead-after`, or is in quarantine.
+    /// False if the member has been down for longer than the setting `dead-after`, or is in quarantine.
     pub vote_eligible: bool,
     /// The path of the worker's data directory on its host.
     pub data: String,

@@ -443,7 +443,7 @@ impl Topology {
     fn restore_databases(&mut self, saved: &SavedDatabases) -> Result<(), TopologyReply> {
         if let Some(SavedSettings { notify_flags, rebalance }) = saved.cluster {
             self.settings.notify_flags = notify_flags;
-            // This cluster may have been started with --no-rebalance.
+            // Automatic rebalancing may be off in this cluster.
             self.settings.rebalance &= rebalance;
         }
         let mut parents_first: Vec<_> = saved.settings.iter().collect();

@@ -1,11 +1,12 @@
 //! `catstore settings`: shows and changes the settings that apply to the whole cluster.
 
 use crate::api::ClusterSettings;
-use crate::cluster::topology::MAX_REPLICAS;
-use crate::cmd::options::{ClientArgs, parse_dead_after, parse_move_rate};
+use crate::cluster::topology::{MAX_REPLICAS, MIN_DEAD_AFTER_MS};
+use crate::cmd::options::{ClientArgs, parse_duration, parse_size};
 use crate::cmd::terminal::output;
 use crate::encoding::text;
 use crate::error::Result;
+use std::time::Duration;
 
 /// Arguments of `catstore settings`.
 #[derive(Debug, clap::Args)]
@@ -55,5 +56,25 @@ impl Args {
             format!("move-rate\t{move_rate}"),
         ];
         output::write(text::format_table("SETTING\tVALUE", &[], rows).as_bytes())
+    }
+}
+
+/// Parses `--dead-after` into milliseconds.
+fn parse_dead_after(text: &str) -> Result<u64, String> {
+    const MIN: Duration = Duration::from_millis(MIN_DEAD_AFTER_MS);
+    match parse_duration(text) {
+        Ok(duration) if duration >= MIN => Ok(duration.as_millis() as u64),
+        _ => Err(format!("expected a time of at least {MIN:?}, such as 10m")),
+    }
+}
+
+/// Parses `--move-rate` into bytes per second, or 0 for `auto`.
+fn parse_move_rate(text: &str) -> Result<u64, String> {
+    if text == "auto" {
+        return Ok(0);
+    }
+    match parse_size(text)? {
+        0 => Err("expected at least 1; `catstore settings --rebalance off` stops automatic moves".to_owned()),
+        rate => Ok(rate as u64),
     }
 }

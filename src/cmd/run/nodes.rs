@@ -1,14 +1,9 @@
 //! `catstore server [PORT]`, `catstore master [PORT]` and `catstore worker PORT`, the commands that run a node.
 
 use super::demo;
-use crate::api::ClusterSettings;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cluster::topology::MAX_REPLICAS;
-use crate::cmd::options::{
-    NodeArgs, masters_or_default, parse_dead_after, parse_duration, parse_move_rate, parse_name, parse_peer,
-    parse_size,
-};
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_peer, parse_size};
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
@@ -52,10 +47,11 @@ pub struct ServerArgs {
     /// If no replica of this server's group remains, restart the group with no data
     #[arg(long, env = "CATSTORE_ACCEPT_DATA_LOSS", value_parser = BoolishValueParser::new())]
     accept_data_loss: bool,
+    /// If this node creates the cluster, keep applications out until `catstore restore` has completed
+    #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
+    await_restore: bool,
     #[command(flatten)]
     store: StoreArgs,
-    #[command(flatten)]
-    settings: SettingsArgs,
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -92,8 +88,9 @@ pub struct MasterArgs {
     /// Skip the confirmation prompt of --recover
     #[arg(short, long, env = "CATSTORE_YES", requires = "recover", value_parser = BoolishValueParser::new())]
     yes: bool,
-    #[command(flatten)]
-    settings: SettingsArgs,
+    /// If this node creates the cluster, keep applications out until `catstore restore` has completed
+    #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
+    await_restore: bool,
     #[command(flatten)]
     pub node: NodeArgs,
 }
@@ -128,28 +125,6 @@ pub struct WorkerArgs {
     store: StoreArgs,
     #[command(flatten)]
     pub node: NodeArgs,
-}
-
-/// The options that count only if this node creates the cluster.
-#[derive(Debug, clap::Args)]
-#[command(next_help_heading = "If this node creates the cluster (later, use `catstore settings`)")]
-struct SettingsArgs {
-    /// Let workers that are started without --clone form groups of this size [default: 1]
-    #[arg(long, value_name = "N", env = "CATSTORE_REPLICAS")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_REPLICAS)))]
-    replicas: Option<u32>,
-    /// Replace a voter with a live learner after the voter has been down this long [default: 10m]
-    #[arg(long, value_name = "TIME", env = "CATSTORE_DEAD_AFTER", value_parser = parse_dead_after)]
-    dead_after: Option<u64>,
-    /// Move data only when a command such as `catstore rebalance` asks for it
-    #[arg(long, env = "CATSTORE_NO_REBALANCE", value_parser = BoolishValueParser::new())]
-    no_rebalance: bool,
-    /// Maximum bandwidth of a move, in bytes per second [default: half of the achievable rate]
-    #[arg(long, value_name = "BYTES", env = "CATSTORE_MOVE_RATE", value_parser = parse_move_rate)]
-    move_rate: Option<u64>,
-    /// Keep applications out until `catstore restore` has completed
-    #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
-    await_restore: bool,
 }
 
 /// The options of a node that stores keys.
@@ -260,30 +235,22 @@ impl ServerArgs {
         worker.replace = self.replace;
         worker.accept_data_loss = self.accept_data_loss;
         let reserve = worker.reserve;
-        let master = self.settings.add_master(&mut node);
+        node.awaits_restore = self.await_restore;
+        let master = add_master(&mut node);
         master.reserve = reserve.min(MASTER_DISK_RESERVE);
         Ok(node)
     }
 }
 
-impl SettingsArgs {
-    /// Gives `node` a master with these settings, and returns its options.
-    fn add_master(self, node: &mut NodeOptions) -> &mut MasterOptions {
-        node.awaits_restore = self.await_restore;
-        let master = MasterOptions {
-            reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
-            known_nodes: Vec::new(),
-            replace: None,
-            recovered: None,
-            settings: ClusterSettings {
-                replicas: self.replicas,
-                dead_after_ms: self.dead_after,
-                rebalance: self.no_rebalance.then_some(false),
-                move_rate: self.move_rate,
-            },
-        };
-        node.master.insert(master)
-    }
+/// Gives `node` a master, and returns its options.
+fn add_master(node: &mut NodeOptions) -> &mut MasterOptions {
+    let master = MasterOptions {
+        reserve: default_reserve(&node.data).min(MASTER_DISK_RESERVE),
+        known_nodes: Vec::new(),
+        replace: None,
+        recovered: None,
+    };
+    node.master.insert(master)
 }
 
 /// Fails if two ports of `node` are the same. The failure to bind the second would blame another process.
@@ -343,7 +310,8 @@ impl MasterArgs {
         }
         node.peers = self.join;
         let for_recovery = node.clone();
-        let master = self.settings.add_master(&mut node);
+        node.awaits_restore = self.await_restore;
+        let master = add_master(&mut node);
         // Client commands read the same variable, and accept `https://` in it.
         let known = self.master.iter().map(|text| text.trim().trim_start_matches("https://"));
         master.known_nodes =

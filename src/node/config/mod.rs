@@ -5,7 +5,7 @@ pub mod certificate_names;
 pub(super) mod tls;
 pub mod tokens;
 
-use crate::api::{ClusterSettings, NodeKind};
+use crate::api::NodeKind;
 use crate::cluster::topology::RecoveredTopology;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
@@ -125,8 +125,6 @@ pub struct MasterOptions {
     pub replace: Option<u32>,
     /// A topology that was rebuilt from the workers, once the operator has confirmed it.
     pub recovered: Option<RecoveredTopology>,
-    /// The first settings of a cluster that this master creates.
-    pub settings: ClusterSettings,
 }
 
 /// The options of a worker.

@@ -238,7 +238,7 @@ impl ControlLoop {
         }
     }
 
-    /// Marks nodes as dead after `--dead-after`, and as alive when they return.
+    /// Marks nodes as dead after the time in the setting `dead-after`, and as alive when they return.
     fn update_liveness(&mut self, master: &Master, replica: &Replica<TopologyMachine>) -> Result<()> {
         let topology = master.topology();
         let active = replica.stats().active;
@@ -311,7 +311,7 @@ fn liveness_changes(
 
 /// Describes a topology change that the leader made on its own, for the log.
 fn describe(topology: &Topology, reports: &Reports, command: &TopologyCommand) -> String {
-    let liveness = |dead| if dead { "has been absent for longer than --dead-after" } else { "is back" };
+    let liveness = |dead| if dead { "has been absent for longer than dead-after" } else { "is back" };
     match command {
         TopologyCommand::StartMigration { from, to, slots } => {
             format!(

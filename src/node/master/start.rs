@@ -73,25 +73,11 @@ pub fn serve(master: &Arc<Master>, dir: DataDir) -> Result<()> {
     let mut control = ControlLoop::new(request);
     await_registration(master, &mut control)?;
     master.refresh();
-    warn_of_ignored_settings(master);
     master.has_started.store(true, Ordering::Release);
     let asking = Arc::clone(master);
     spawn_thread("absences", move || absences::keep_asking(&asking))?;
     let master = Arc::clone(master);
     spawn_thread("master", move || control.run(&master)).map(drop)
-}
-
-/// Warns if the options name other settings than the cluster has. Applying them would let the order of restarts decide.
-fn warn_of_ignored_settings(master: &Master) {
-    let topology = master.topology();
-    // A master that has just joined may not have received the topology yet.
-    let has_topology = !topology.master_nodes.is_empty();
-    if has_topology && topology.settings.with(master.options.settings) != topology.settings {
-        log::warn!(
-            "the cluster has other settings than the options of this node, which count only for a new cluster; \
-             see and change them with `catstore settings`"
-        );
-    }
 }
 
 /// Initializes `dir` as the first master of `cluster`, which is a copy if there is an `original`.
@@ -101,7 +87,6 @@ pub fn create(master: &Master, dir: &mut DataDir, cluster: String, original: Opt
     let founders = if shared.is_server() { shared.options.peers.len() } else { 1 };
     let forming = (founders > 1 || original.is_some()).then_some(founders);
     let mut base = Topology { cluster, forming, ..original.map(Topology::into_copy).unwrap_or_default() };
-    base.settings = base.settings.with(master.options.settings);
     base.settings.awaits_restore = shared.options.awaits_restore;
     bootstrap_master(dir, shared.address(), base, shared.options.master_cache())
 }

@@ -23,7 +23,9 @@ fn assert_terminated_by_signal(env: &TestEnv, master: &Node, args: &[&str], sign
 #[ignore = "make test-all"]
 fn interrupted_commands_do_not_report_success() {
     let env = TestEnv::new();
-    let first = env.server(&["--no-rebalance", "--move-rate", "1"]);
+    let first = env.server(&[]);
+    first.stop_rebalancing();
+    first.set_move_rate(1);
     let second = env.join_new_group(&first, &[]);
     for number in 0..100 {
         first.put(format!("key {number}"), [b'x'; 1000]);

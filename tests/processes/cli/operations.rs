@@ -165,16 +165,16 @@ fn demo_prints_short_commands_and_no_internals() {
 }
 
 #[test]
-fn settings_outlast_a_restart_with_other_options() {
+fn settings_outlast_a_restart() {
     let env = TestEnv::new();
-    let mut server = env.node_spec("server", free_port(), &[]).env("CATSTORE_DEAD_AFTER", "20m").spawn();
+    let mut server = env.server(&[]);
+    env.run_at(&server, &["settings", "--dead-after", "20m"]).assert_exit(0);
     let changed = env.run_at(&server, &["settings", "--rebalance", "off", "--json"]).assert_exit(0).json();
     assert!(changed["dead_after_ms"] == 20 * 60_000 && changed["rebalance"] == false, "{changed}");
     env.run_at(&server, &["settings", "--replicas", "9"]).assert_exit(2);
 
     server.stop();
-    let server = server.spec.clone().with_option("--dead-after", "1h").spawn();
-    server.wait_for_log("catstore settings");
+    server.restart();
     assert_eq!(env.run_at(&server, &["settings", "--json"]).assert_exit(0).json(), changed);
 }
 

@@ -10,7 +10,8 @@ use catstore_harness::{Session, TestEnv, list_files, sleep_ms, wait_until};
 #[ignore = "make test-all"]
 fn put_received_before_the_routing_table_keeps_its_body() {
     let env = TestEnv::new();
-    let mut master = env.start("master", &["--no-rebalance"]);
+    let mut master = env.master();
+    master.stop_rebalancing();
     let mut first = env.worker(&master);
     let second = env.worker(&master);
     env.run_at(&master, &["rebalance", "--no-wait"]).assert_exit(0);

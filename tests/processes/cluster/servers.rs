@@ -23,11 +23,13 @@ impl Peers {
 
     fn spec(&self, port: u16, args: &[&str]) -> NodeSpec {
         let list = self.ports.map(|port| port.to_string()).join(",");
-        self.env.node_spec("server", port, &[&["--peers", &list, "--dead-after", "5s"], args].concat())
+        self.env.node_spec("server", port, &[&["--peers", &list], args].concat())
     }
 
     fn start(&self) -> [Node; 3] {
-        ready(self.ports.map(|port| self.spec(port, &[]).launch()))
+        let servers = ready(self.ports.map(|port| self.spec(port, &[]).launch()));
+        shorten_dead_after(&servers[0]);
+        servers
     }
 
     /// Asserts, without waiting, that three masters and three workers of the first group vote.
@@ -46,6 +48,10 @@ impl Peers {
 fn ready<const N: usize>(mut servers: [Node; N]) -> [Node; N] {
     servers.iter_mut().for_each(Node::wait_ready);
     servers
+}
+
+fn shorten_dead_after(server: &Node) {
+    server.change_settings(serde_json::json!({"dead_after_ms": 5000}));
 }
 
 fn wipe(server: &mut Node) {
@@ -281,11 +287,8 @@ fn old_copy_of_a_server_does_not_vote_after_all_have_restarted() {
 #[ignore = "make test-all"]
 fn worker_waits_for_its_witness_if_only_the_masters_notice_a_rollback() {
     let peers = Peers::new();
-    // With the default --dead-after, no member is removed meanwhile.
-    let list = peers.ports.map(|port| port.to_string()).join(",");
-    let launch = |port, args: &[&str]| {
-        peers.env.node_spec("server", port, args).with_option("--peers", &list).launch()
-    };
+    // With the default of `dead-after`, no member is removed meanwhile.
+    let launch = |port, args: &[&str]| peers.spec(port, args).launch();
     let founders = ready(peers.ports.map(|port| launch(port, &[])));
     let run = |args: &[&str]| {
         peers.env.run_at(&founders[0], args).assert_exit(0);
@@ -401,7 +404,8 @@ fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
 #[ignore = "make test-all"]
 fn single_server_grows_to_three_and_then_to_two_groups() {
     let peers = Peers::new();
-    let mut first = peers.env.node_spec("server", peers.ports[0], &["--dead-after", "5s"]).spawn();
+    let mut first = peers.env.node_spec("server", peers.ports[0], &[]).spawn();
+    shorten_dead_after(&first);
     first.put("key", "value");
     let mut others = [1, 2].map(|index| peers.spec(peers.ports[index], &[]).spawn());
     peers.assert_complete(&others);
@@ -486,7 +490,8 @@ fn bad_input_is_rejected() {
 #[ignore = "make test-all"]
 fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
     let env = TestEnv::new();
-    let master = env.start("master", &["--replicas", "3"]);
+    let master = env.master();
+    master.change_settings(serde_json::json!({"replicas": 3}));
     let start = |zone| [(); 3].map(|()| env.worker_with(&master, &["--zone", zone]));
     let tolerances = || {
         let status = env.status(&master);

@@ -77,7 +77,8 @@ struct Fixture {
 impl Fixture {
     fn start() -> Fixture {
         let env = TestEnv::new();
-        let master = env.start("master", &["--move-rate", "100m"]);
+        let master = env.master();
+        master.set_move_rate(100 << 20);
         let first = env.worker(&master);
         fill(&first, "old");
         let clone = env.worker_with(&master, &["--clone", "0"]);

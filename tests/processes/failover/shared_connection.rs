@@ -183,7 +183,7 @@ struct Rig {
 impl Rig {
     fn start() -> Rig {
         // An election can take longer than the default while other tests are running.
-        let options = ["--no-rebalance", "--command-timeout", "60s"];
+        let options = ["--command-timeout", "60s"];
         let mut fleet = Fleet::empty(Links::Proxied);
         let flag = fleet.env.path("hung-read");
         let spec = |_| {
@@ -192,8 +192,9 @@ impl Rig {
         };
         fleet.members = found_cluster((0..3).map(spec).collect());
         fleet.wait_for_voters(3);
+        fleet.members[0].stop_rebalancing();
         fleet.members.iter().for_each(|member| set_sync_delay(member, 4));
-        let second_group = [&["--group", "second"], &options[1..]].concat();
+        let second_group = [&["--group", "second"], &options[..]].concat();
         let outsiders = std::array::from_fn(|_| fleet.env.join(&fleet.members[0], &second_group));
         let (_redis, redis_port) = start_redis_server(&fleet.env, "redis-server", &[]);
         Rig { _redis, redis_port, outsiders, fleet, rng: Rng::from_env() }

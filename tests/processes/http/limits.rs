@@ -61,7 +61,8 @@ fn large_batches_do_not_share_a_log_entry() {
 #[ignore = "make test-all"]
 fn receiving_worker_and_leader_both_enforce_max_value() {
     let env = TestEnv::new();
-    let leader = env.server(&["--max-value", "3000000", "--no-rebalance"]);
+    let leader = env.server(&["--max-value", "3000000"]);
+    leader.stop_rebalancing();
     let follower = env.join(&leader, &["--max-value", "1000"]);
     let group = Fleet::of(vec![leader, follower], env);
     assert_eq!(group.wait_stable(), 0);

@@ -19,10 +19,12 @@ fn start(args: &[&str]) -> Cluster {
     let env = TestEnv::new();
     std::fs::write(env.path("cwd/tokens"), TOKENS).unwrap();
     std::fs::set_permissions(env.path("cwd/tokens"), std::fs::Permissions::from_mode(0o600)).unwrap();
-    let mut spec = env.node_spec("server", free_port(), &[&["--no-rebalance"], args].concat());
+    let mut spec = env.node_spec("server", free_port(), args);
     let program = std::mem::replace(&mut spec.program, "prlimit".into());
     spec.args.splice(..0, ["--nofile=240".to_owned(), program]);
-    Cluster::of(spec.spawn(), env)
+    let server = spec.spawn();
+    server.stop_rebalancing();
+    Cluster::of(server, env)
 }
 
 fn request_as(node: &Node, token: &str, method: &str, path: &str, body: &[u8]) -> Reply {

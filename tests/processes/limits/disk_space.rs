@@ -176,7 +176,7 @@ fn work_as_neighbor(mut redis: Redis, disk: &Tmpfs) {
 fn one_token_cannot_take_the_disk_from_a_neighbor() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), &format!("size={DISK_BYTES}")) else { return };
-    let arguments = ["--no-rebalance", "--reserve", &RESERVE_BYTES.to_string(), "--watch-history", "5s"];
+    let arguments = ["--reserve", &RESERVE_BYTES.to_string(), "--watch-history", "5s"];
     let server = env.node_spec("server", free_port(), &arguments).data(&disk.path.join("server")).spawn();
     let cluster = Cluster::of(server, env);
     let ports = [cluster.server.port, cluster.gateway().port];

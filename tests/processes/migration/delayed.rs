@@ -11,7 +11,9 @@ use std::time::Instant;
 fn paused_target_does_not_shorten_ttls() {
     const TTL_MS: i64 = 600_000;
     let env = TestEnv::new();
-    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
+    let source = env.server(&[]);
+    source.stop_rebalancing();
+    source.set_move_rate(1_000_000);
     let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     // Keys are copied in order, so the filler keys come last. Only one hash tag's slot is migrated.

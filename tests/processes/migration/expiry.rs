@@ -14,7 +14,9 @@ const TAGS: [&str; 2] = ["b", "a"];
 fn values_survive_ttl_changes_while_their_slots_are_copied() {
     assert_eq!(TAGS.map(|tag| slot(tag.as_bytes()) < HASH_SLOT_COUNT / 2), [true, false]);
     let env = TestEnv::new();
-    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
+    let source = env.server(&[]);
+    source.stop_rebalancing();
+    source.set_move_rate(1_000_000);
     let target = env.join_new_group(&source, &[]);
     let mut redis = Redis::connect(source.port).unwrap();
     let mut rng = Rng::new(1);

@@ -10,8 +10,11 @@ const DOWNTIME_MS: u64 = 700;
 
 /// Migrates 100 keys for each of `tags` hash tags while killing leaders. The migration must finish within
 /// `timeout`.
-fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Duration) {
-    let mut cluster = Fleet::start_rebalancing(arguments);
+fn migrate_while_killing_leaders(tags: usize, move_rate: Option<u64>, timeout: Duration) {
+    let mut cluster = Fleet::start_rebalancing();
+    if let Some(rate) = move_rate {
+        cluster.members[0].set_move_rate(rate);
+    }
     fill(&cluster.members[0], tags, 500);
     let config =
         WorkloadConfig { timeout: Duration::from_secs(4), max_delay_ms: 20, ..WorkloadConfig::default() };
@@ -38,11 +41,11 @@ fn migrate_while_killing_leaders(tags: usize, arguments: &[&str], timeout: Durat
 #[test]
 #[ignore = "make test-all"]
 fn migration_survives_leader_failures() {
-    migrate_while_killing_leaders(20, &["--move-rate", "150000"], WAIT_TIMEOUT);
+    migrate_while_killing_leaders(20, Some(150_000), WAIT_TIMEOUT);
 }
 
 #[test]
 #[ignore = "takes minutes; run with make qualify SUITES=million-keys"]
 fn migration_survives_leader_failures_with_a_million_keys() {
-    migrate_while_killing_leaders(10_000, &[], Duration::from_secs(900));
+    migrate_while_killing_leaders(10_000, None, Duration::from_secs(900));
 }

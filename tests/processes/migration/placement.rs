@@ -52,7 +52,9 @@ fn new_group_receives_a_database_and_sentinel_follows_it() {
 fn drain_stops_before_the_target_is_full() {
     let env = TestEnv::new();
     let Some(disk) = Tmpfs::mount(env.path("disk"), "size=100m") else { return };
-    let source = env.server(&["--no-rebalance", "--move-rate", "200000"]);
+    let source = env.server(&[]);
+    source.stop_rebalancing();
+    source.set_move_rate(200_000);
     fill(&source, 1);
     let mut spec = env.node_spec("worker", free_port(), &["--master", &source.address()]);
     spec.args[3] = disk.path.join("data").display().to_string();

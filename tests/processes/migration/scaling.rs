@@ -10,7 +10,9 @@ use catstore_harness::{
 #[ignore = "make test-all"]
 fn rebalance_and_drain_move_slots_between_groups() {
     let env = TestEnv::new();
-    let first = env.server(&["--move-rate", "100m", "--no-rebalance"]);
+    let first = env.server(&[]);
+    first.stop_rebalancing();
+    first.set_move_rate(100 << 20);
     fill(&first, 5, 100);
     let mut second = env.join_new_group(&first, &[]);
     let run = |args: &[&str]| env.run_at(&first, args);

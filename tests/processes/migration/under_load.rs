@@ -11,7 +11,8 @@ const KEYS: usize = 3000;
 
 /// Starts one preloaded server. Migrations are throttled so that they overlap with the workload.
 fn start_cluster(env: &TestEnv) -> Node {
-    let server = env.server(&["--move-rate", "300000"]);
+    let server = env.server(&[]);
+    server.set_move_rate(300_000);
     fill(&server, KEYS / 100, 300);
     server
 }

@@ -47,7 +47,8 @@ fn primaries(port: u16) -> Vec<u16> {
 #[ignore = "make test-all"]
 fn each_group_is_a_shard_with_its_own_keys() {
     let env = TestEnv::new();
-    let first = env.server(&["--no-rebalance", "--cluster-port", &free_port().to_string()]);
+    let first = env.server(&["--cluster-port", &free_port().to_string()]);
+    first.stop_rebalancing();
     assert_eq!(Redis::connect(first.port).unwrap().pipeline(&["SELECT 1", "SET other 1"])[1], Value::ok());
     for command in ["CLUSTER INFO", "CLUSTER KEYSLOT a", "CLUSTER COUNTKEYSINSLOT 0", "READONLY"] {
         query(first.port, command).assert_error("cluster support disabled");
@@ -146,10 +147,11 @@ fn append(mut port: u16, key: &str, length: &mut i64, avoid: Option<u16>) -> Opt
 fn pipelined_writes_keep_their_count_and_order_through_an_election_and_a_migration() {
     let env = TestEnv::new();
     let spec = |_| {
-        let args = ["--no-rebalance", "--command-timeout", "60s", "--cluster-port", &free_port().to_string()];
+        let args = ["--command-timeout", "60s", "--cluster-port", &free_port().to_string()];
         env.node_spec("server", free_port(), &args)
     };
     let mut servers = found_cluster((0..3).map(spec).collect());
+    servers[0].stop_rebalancing();
     let added = env.join_new_group(&servers[0], &["--cluster-port", &free_port().to_string()]);
     let entry = cluster_port(&added);
     let doomed = wait_until("the leader has settled", || moved_to(&query(entry, "GET a")));

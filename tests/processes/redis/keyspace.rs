@@ -123,7 +123,9 @@ fn counts_are_exact_after_expiry_snapshot_restart_and_flush() {
 #[ignore = "make test-all"]
 fn counts_and_flushes_are_exact_around_migrations() {
     let env = TestEnv::new();
-    let source = env.server(&["--move-rate", "150000", "--no-rebalance"]);
+    let source = env.server(&[]);
+    source.stop_rebalancing();
+    source.set_move_rate(150_000);
     let target = env.join_new_group(&source, &[]);
     let nodes = [&source, &target];
     let mut redis = connect(&source);

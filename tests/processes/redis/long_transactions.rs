@@ -108,7 +108,7 @@ fn long_transaction_is_atomic_when_the_leader_or_the_group_is_killed() {
 fn long_transactions_stay_atomic_and_leak_no_rows_across_a_migration() {
     // These tags are in different halves of the slots, so one of them migrates.
     let _turn = catstore_harness::heavy_test();
-    let mut cluster = Fleet::start_rebalancing(&[]);
+    let mut cluster = Fleet::start_rebalancing();
     let tags = ["{a}", "{b}"];
     under_load(&cluster.ports(), &tags, |wait_for_a_round| {
         wait_for_a_round();

@@ -84,7 +84,8 @@ fn simulate_power_loss(dir: &Path, rng: &mut Rng) {
 fn killed_master_keeps_its_topology() {
     let env = TestEnv::new();
     let mut rng = Rng::from_env();
-    let mut master = env.start("master", &["--no-rebalance"]);
+    let mut master = env.master();
+    master.stop_rebalancing();
     let mut workers = Vec::new();
     let topology = |master: &Node| -> Vec<Value> {
         let status = master.get("/master").assert_status(200).json();

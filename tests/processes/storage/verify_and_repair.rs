@@ -278,7 +278,9 @@ fn rows_without_a_collection_are_reported() {
 #[ignore = "make test-all"]
 fn values_that_are_being_migrated_are_not_reported() {
     let env = TestEnv::new();
-    let source = env.server(&["--move-rate", "1MB", "--no-rebalance"]);
+    let source = env.server(&[]);
+    source.stop_rebalancing();
+    source.set_move_rate(1_000_000);
     let value = Rng::new(1).bytes(2 * CHUNK_SIZE);
     (0..12).for_each(|number| drop(source.put(format!("large{number}"), &value)));
     let mut target = env.join_new_group(&source, &[]);

@@ -38,7 +38,8 @@ fn restore_into_new_cluster(env: &TestEnv, archive: &str) -> Node {
 #[ignore = "make test-all"]
 fn backup_during_migration_restores_into_a_new_cluster() {
     let env = TestEnv::new();
-    let first = env.server(&["--move-rate", "1000000"]);
+    let first = env.server(&[]);
+    first.set_move_rate(1_000_000);
     fill(&first, KEYS / 100, 300);
     let large_value = Rng::from_env().bytes((3 << 20) + 5);
     first.put("film", &large_value);

@@ -32,7 +32,8 @@ fn watchers_survive_crashes_of_leaders_and_of_their_own_node() {
 #[ignore = "make test-all"]
 fn watchers_survive_adding_and_draining_a_group() {
     let env = TestEnv::new();
-    let first = env.server(&["--move-rate", "300000"]);
+    let first = env.server(&[]);
+    first.set_move_rate(300_000);
     fill(&first, 10, 300);
     // A third node, which takes no part in the migrations.
     let master = env.start("master", &["--join", &first.address()]);
@@ -69,7 +70,8 @@ fn wait_for_slots(workload: &mut WatchWorkload, ports: &[u16], expected: &[(u64,
 #[test]
 #[ignore = "make test-all"]
 fn watchers_survive_leader_crashes_during_a_migration() {
-    let mut cluster = Fleet::start_rebalancing(&["--move-rate", "150000"]);
+    let mut cluster = Fleet::start_rebalancing();
+    cluster.members[0].set_move_rate(150_000);
     fill(&cluster.members[0], 10, 500);
     let mut workload = WatchWorkload::start(&cluster.ports());
     workload.wait_for_progress(30);
