@@ -99,8 +99,10 @@ impl Topology {
                 SEE_STATUS,
             ),
             Some(task) => {
-                self.epoch += u64::from(!task.cancelled);
-                task.cancelled = true;
+                if !task.cancelled {
+                    task.cancelled = true;
+                    self.epoch += 1;
+                }
                 Ok(TopologyReply::Done)
             }
         }
@@ -184,8 +186,10 @@ impl Topology {
     }
 
     pub(super) fn rebalance(&mut self, options: Option<RebalanceOptions>) -> CommandResult {
-        self.epoch += u64::from(self.requested_rebalance != options);
-        self.requested_rebalance = options;
+        if self.requested_rebalance != options {
+            self.requested_rebalance = options;
+            self.epoch += 1;
+        }
         Ok(TopologyReply::Done)
     }
 

@@ -407,7 +407,10 @@ impl Topology {
             TopologyCommand::Rebalance(options) => self.rebalance(*options),
             TopologyCommand::Database(command) => self.change_database(command),
             TopologyCommand::FinishForming => {
-                self.epoch += u64::from(self.forming.take().is_some());
+                if self.forming.is_some() {
+                    self.forming = None;
+                    self.epoch += 1;
+                }
                 Ok(TopologyReply::Done)
             }
             TopologyCommand::AdvanceVersion => {
@@ -586,8 +589,10 @@ impl Topology {
         let Some(node) = nodes.get_mut(&index).filter(|node| node.removal_reason.is_none()) else {
             return reject(format!("there is no {role} {index}"), SEE_STATUS);
         };
-        self.epoch += u64::from(node.dead != dead);
-        node.dead = dead;
+        if node.dead != dead {
+            node.dead = dead;
+            self.epoch += 1;
+        }
         Ok(TopologyReply::Done)
     }
 
@@ -611,8 +616,10 @@ impl Topology {
             SettingsChange::NotifyFlags(notify_flags) => Settings { notify_flags, ..self.settings },
             SettingsChange::FinishRestore => Settings { awaits_restore: false, ..self.settings },
         };
-        self.epoch += u64::from(self.settings != settings);
-        self.settings = settings;
+        if self.settings != settings {
+            self.settings = settings;
+            self.epoch += 1;
+        }
         Ok(TopologyReply::Done)
     }
 

@@ -135,7 +135,10 @@ impl Topology {
                 );
             }
             self.check_group_name(index, group, request)?;
-            self.epoch += u64::from(upsert_node(&mut self.workers, index, group, request));
+            let has_changed = upsert_node(&mut self.workers, index, group, request);
+            if has_changed {
+                self.epoch += 1;
+            }
             let note = (request.replace == Some(index))
                 .then(|| format!("ignoring --replace, because this is the data directory of worker {index}"));
             return Ok(self.registration_reply(index, group, note));
@@ -228,7 +231,10 @@ impl Topology {
         if let Some(lost) = lost.and_then(|lost| self.master_nodes.get_mut(&lost)) {
             lost.removal_reason = Some(RemovalReason::ReplacedByMaster(index));
         }
-        self.epoch += u64::from(upsert_node(&mut self.master_nodes, index, 0, request));
+        let has_changed = upsert_node(&mut self.master_nodes, index, 0, request);
+        if has_changed {
+            self.epoch += 1;
+        }
         self.next_master_index = self.next_master_index.max(index + 1);
         self.update_master_addresses();
         let note = lost.map(|lost| format!("this node replaces master {lost}, which was lost"));
