@@ -78,8 +78,7 @@ pub fn group_status(
     if has_other_slots {
         state = GroupState::Unavailable;
         fault_tolerance =
-            "unavailable: its data and the topology are from either side of a migration; restore a backup"
-                .to_owned();
+            "its data and the topology are from either side of a migration; restore a backup".to_owned();
     } else if slots.is_empty() {
         fault_tolerance = "no slots assigned".to_owned();
     } else if state == GroupState::Healthy
@@ -88,7 +87,7 @@ pub fn group_status(
         // The server was first started alone. So may the others have been.
         state = GroupState::Degraded;
         fault_tolerance = format!(
-            "degraded: not all servers in --peers have joined; start them, or see their logs; {fault_tolerance}"
+            "not all servers in --peers have joined; start them, or see their logs; {fault_tolerance}"
         );
     }
     GroupStatus {
@@ -145,7 +144,7 @@ pub fn add_outcomes(groups: &mut [GroupStatus], workers: &[WorkerStatus], own_fa
         match group.state {
             GroupState::Healthy => {
                 group.state = GroupState::Degraded;
-                group.fault_tolerance = format!("degraded: {complaint}; {}", group.fault_tolerance);
+                group.fault_tolerance = format!("{complaint}; {}", group.fault_tolerance);
             }
             GroupState::Degraded => group.fault_tolerance += &format!("; {complaint}"),
             GroupState::Unavailable | GroupState::Unknown => {}
@@ -346,19 +345,19 @@ impl Assessment<'_> {
         };
         let spare = sound.saturating_sub(self.voters.len() / 2 + 1);
         let (state, summary) = if self.members.iter().any(|member| member.alive.is_none()) {
-            (Unknown, "unknown".to_owned())
+            (Unknown, "waiting for reports".to_owned())
         } else if self.voters.is_empty() && self.candidate().is_some() {
-            (Unknown, "unknown: voters not reported yet".to_owned())
+            (Unknown, "voters not reported yet".to_owned())
         } else if !self.has_quorum(|_| true) {
-            (Unavailable, "unavailable: no quorum".to_owned())
+            (Unavailable, "no quorum".to_owned())
         } else if self.leader.is_none() && self.voters.iter().any(|voter| self.is_leaving(*voter)) {
-            (Degraded, "degraded: a drained member leads until another can take its place".to_owned())
+            (Degraded, "a drained member leads until another can take its place".to_owned())
         } else if self.leader.is_none_or(|leader| leader.awaiting_slots) {
-            (Unavailable, "unavailable: no leader".to_owned())
+            (Unavailable, "no leader".to_owned())
         } else if self.leader.is_some_and(|leader| leader.disk_full)
             || !self.has_quorum(|report| !report.disk_full)
         {
-            (Unavailable, "unavailable for new data; delete keys or free some space".to_owned())
+            (Unavailable, "no room for new data; delete keys or free some space".to_owned())
         } else if !self.outgoing_voters.is_empty() {
             (Degraded, "membership change in progress; a failure may make the group unavailable".to_owned())
         } else if let [only] = self.voters {
@@ -378,10 +377,7 @@ impl Assessment<'_> {
             }
         } else if spare == 0 {
             let cause = if problems.is_empty() { String::new() } else { format!("{problems}; ") };
-            return (
-                Degraded,
-                format!("degraded: {cause}one more failure makes group {} unavailable", self.group),
-            );
+            return (Degraded, format!("{cause}one more failure makes group {} unavailable", self.group));
         } else if spare == 1 {
             (available, format!("tolerates 1 failure among {sound} voters{except}"))
         } else {
@@ -573,8 +569,8 @@ mod tests {
     fn fault_tolerance_descriptions() {
         let table: &[(&[&str], &[u32], &str)] = &[
             (&["up"], &[0], "not replicated: worker 0 holds the only replica"),
-            (&["down"], &[0], "unavailable: no quorum (worker 0 is down)"),
-            (&["closed"], &[0], "unavailable: no quorum (worker 0 is closed)"),
+            (&["down"], &[0], "no quorum (worker 0 is down)"),
+            (&["closed"], &[0], "no quorum (worker 0 is closed)"),
             (
                 &["up", "up"],
                 &[0],
@@ -586,20 +582,20 @@ mod tests {
                 &[0],
                 "not replicated: worker 0 holds the only replica (worker 1 is receiving a snapshot)",
             ),
-            (&["down", "up"], &[0], "unavailable: no quorum (worker 0 is down)"),
-            (&["up", "silent", "up"], &[0, 1, 2], "unknown (worker 1 has not reported)"),
-            (&["up", "up", "up"], &[], "unknown: voters not reported yet"),
+            (&["down", "up"], &[0], "no quorum (worker 0 is down)"),
+            (&["up", "silent", "up"], &[0, 1, 2], "waiting for reports (worker 1 has not reported)"),
+            (&["up", "up", "up"], &[], "voters not reported yet"),
             (&["up", "up", "up"], &[0, 1, 2], "tolerates 1 failure among 3 voters"),
             (&["up"; 5], &[0, 1, 2, 3, 4], "tolerates 2 failures among 5 voters"),
             (
                 &["down", "up", "up"],
                 &[0, 1, 2],
-                "degraded: worker 0 is down; one more failure makes group 0 unavailable",
+                "worker 0 is down; one more failure makes group 0 unavailable",
             ),
             (
                 &["up", "failed", "up"],
                 &[0, 1, 2],
-                "degraded: worker 1 is not serving; check its log; one more failure makes group 0 \
+                "worker 1 is not serving; check its log; one more failure makes group 0 \
                  unavailable",
             ),
             (
@@ -610,20 +606,20 @@ mod tests {
             (
                 &["up", "deaf", "up"],
                 &[0, 1, 2],
-                "degraded: worker 2 cannot reach worker 1; one more failure makes group 0 unavailable",
+                "worker 2 cannot reach worker 1; one more failure makes group 0 unavailable",
             ),
             (
                 &["up", "full", "up"],
                 &[0, 1, 2],
-                "degraded: worker 1 has a full disk; one more failure makes group 0 unavailable",
+                "worker 1 has a full disk; one more failure makes group 0 unavailable",
             ),
             (
                 &["full"],
                 &[0],
-                "unavailable for new data; delete keys or free some space (worker 0 has a full disk)",
+                "no room for new data; delete keys or free some space (worker 0 has a full disk)",
             ),
             // Worker 9 was removed but is still a voter.
-            (&["up", "up"], &[0, 1, 9], "degraded: one more failure makes group 0 unavailable"),
+            (&["up", "up"], &[0, 1, 9], "one more failure makes group 0 unavailable"),
         ];
         for (conditions, voters, expected) in table {
             let members: Vec<WorkerStatus> = (0..)
@@ -690,7 +686,7 @@ mod tests {
         workers[1].alive = Some(false);
         let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
         assert_eq!((status.leader, status.voters.len(), status.keys), (None, 3, Some(8)));
-        assert!(status.fault_tolerance.starts_with("unavailable: no leader"));
+        assert!(status.fault_tolerance.starts_with("no leader"));
         workers.iter_mut().for_each(|worker| worker.alive = Some(false));
         assert_eq!(group_status(&group, &SlotSet::all(), None, 1, &workers).keys, None);
     }

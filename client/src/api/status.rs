@@ -359,8 +359,8 @@ pub struct GroupStatus {
     pub learners: Vec<u32>,
     /// The group's incarnation.
     pub incarnation: u64,
-    /// A description of the failures that the group can survive, such as
-    /// `tolerates 1 failure among 3 voters`.
+    /// The failures that the group can survive, or the reason for its `state`, such as
+    /// `tolerates 1 failure among 3 voters` or `no quorum`.
     pub fault_tolerance: String,
     /// The zones and hosts that hold a majority of the group's voters, or as many as would leave it without one now,
     /// such as `zone a` or `host alpha`.

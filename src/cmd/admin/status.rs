@@ -123,7 +123,7 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     } else if owners.iter().any(|group| group.state == GroupState::Unknown) {
         "the state of the workers is unknown, because the master has just started or is cut off".to_owned()
     } else if let [group] = unavailable.as_slice() {
-        format!("group {} is unavailable ({})", group.group, reason(group))
+        format!("group {} is unavailable ({})", group.group, group.fault_tolerance)
     } else {
         let ids: Vec<String> = unavailable.iter().map(|group| group.group.to_string()).collect();
         format!("groups {} are unavailable", ids.join(", "))
@@ -136,8 +136,8 @@ fn check_redundancy(status: &MasterStatus) -> Result<()> {
     let degraded =
         status.groups.iter().filter(|group| group.has_slots() && group.state == GroupState::Degraded);
     let describe = |group: &GroupStatus| match SingleServer::of(status) {
-        Some(_) => reason(group).to_owned(),
-        None => format!("group {} is degraded ({})", group.group, reason(group)),
+        Some(_) => group.fault_tolerance.clone(),
+        None => format!("group {} is degraded ({})", group.group, group.fault_tolerance),
     };
     let mut problems: Vec<String> = degraded.map(describe).collect();
     // Slowness is the likely reason why a member lags, or seems to be out of reach.
@@ -231,10 +231,16 @@ fn cross_slot_note(status: &MasterStatus) -> Option<String> {
     status.cross_slot_error.as_ref().map(|error| format!("commands are failing with {error}"))
 }
 
-/// Returns why `group` is in its state, without repeating the state.
-fn reason(group: &GroupStatus) -> &str {
-    let text = &group.fault_tolerance;
-    text.strip_prefix("degraded: ").or_else(|| text.strip_prefix("unavailable: ")).unwrap_or(text)
+/// Returns the fault tolerance of `group`, after its state if that needs attention.
+fn describe_group(group: &GroupStatus) -> String {
+    let state = match group.state {
+        _ if !group.has_slots() => return group.fault_tolerance.clone(),
+        GroupState::Healthy => return group.fault_tolerance.clone(),
+        GroupState::Degraded => "degraded",
+        GroupState::Unavailable => "unavailable",
+        GroupState::Unknown => "unknown",
+    };
+    format!("{state}: {}", group.fault_tolerance)
 }
 
 fn is_sound(master: &MasterStatusEntry) -> bool {
@@ -347,7 +353,7 @@ impl<'a> SingleServer<'a> {
     fn verdict(&self) -> String {
         let label = self.server.label();
         if matches!(self.group.state, GroupState::Healthy | GroupState::Degraded) {
-            return self.group.fault_tolerance.clone();
+            return describe_group(self.group);
         }
         match self.server.live_report().map(|report| (report.state, report.disk_full)) {
             Some((_, true)) => {
@@ -861,7 +867,8 @@ fn worker_notes(status: &MasterStatus, worker: &WorkerStatus) -> String {
 }
 
 fn group_row(cluster: &MasterStatus, status: &GroupStatus) -> String {
-    let GroupStatus { slots, fault_tolerance, .. } = status;
+    let slots = status.slots;
+    let fault_tolerance = describe_group(status);
     let argument = |index: &u32| {
         let worker = cluster.workers.iter().find(|worker| worker.index == *index);
         worker.map_or_else(|| index.to_string(), WorkerStatus::argument)
@@ -948,7 +955,7 @@ mod tests {
             incarnation: 1,
             state: GroupState::Degraded,
             advice: Vec::new(),
-            fault_tolerance: "degraded".into(),
+            fault_tolerance: "worker 2 is down".into(),
             critical_domains: Vec::new(),
             name: None,
             draining: false,
@@ -1035,7 +1042,7 @@ mod tests {
              removed: worker 3 (replaced by worker 2)\n\
              \n\
              GROUP  LEADER  VOTERS  LEARNERS  SLOTS  KEYS      SIZE  FAULT TOLERANCE\n\
-             \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded\n"
+             \x20   0       0  0 1 2   -         16384    12  2.00 KiB  degraded: worker 2 is down\n"
                 .to_owned()
                 + &format!("{NO_BACKUP}; {}\n", Deployment::current().backup_advice())
         );

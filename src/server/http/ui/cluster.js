@@ -111,6 +111,11 @@ function workerRole({alive, report, absence}) {
   return report.role || 'member';
 }
 
+/** Returns a group's `fault_tolerance`, after its state if that needs attention. */
+function verdict({state, slots, databases, fault_tolerance: text}) {
+  return state && state !== 'healthy' && (slots || databases) ? `${state}: ${text}` : text;
+}
+
 /** Returns the CSS class for a group's `fault_tolerance`. */
 function severity({state, slots, databases, voters, critical_domains: domains}) {
   if (state === 'unavailable') return 'error';
@@ -170,7 +175,7 @@ function groupCard(status, group) {
     html('div', {className: 'card-header'},
       html('h3', {}, `Group ${group.group}${name}`), html('span', {className: 'muted'}, usage)),
     html('ul', {className: 'nodes'}, ...members),
-    html('p', {className: severity(group)}, group.fault_tolerance),
+    html('p', {className: severity(group)}, verdict(group)),
     // A server without data knows less about a lost quorum than the advice does.
     ...workers.filter(({absence}) => absence && !(absence.state === 'waiting' && group.advice.length))
       .map(({name, absence}) => html('p', {}, `${name}: ${absence.reason}`)),
@@ -222,7 +227,7 @@ function renderCluster(status) {
   const [className, health] = describeHealth(status, workers, owners, noun);
   const size = `${plural(workers.length, noun)} in ${plural(status.groups.length, 'group')}${refusal ? '' : `, ${usage}`}. `;
   const troubled = owners.filter(group => ['unavailable', 'degraded'].includes(group.state));
-  const outages = troubled.map(group => html('li', {className: severity(group)}, `Group ${group.group}: ${group.fault_tolerance}`));
+  const outages = troubled.map(group => html('li', {className: severity(group)}, `Group ${group.group}: ${verdict(group)}`));
   if (status.cross_slot_error) outages.push(html('li', {className: 'error'}, `Commands are failing with ${status.cross_slot_error}`));
   showHealth(className, health, {size: workers.length ? size : '', outages});
 }
