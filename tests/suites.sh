@@ -11,11 +11,11 @@ suite simulate anyone 'Simulate SEEDS=1000 random seeds; SEED=N replays one' '
     if [ -n "${SEED:-}" ]; then export SEEDS="${SEEDS:-1}"; fi
     SEEDS="${SEEDS:-1000}" SEED="${SEED:-$(($(date +%s) % 1000000 * 1000))}" rust_test simulation invariants_hold'
 suite injected-bugs anyone 'Check that the simulator detects each injected bug, or the one in BUG' '
-    rust_test simulation injected_bugs::'
+    rust_test simulation $(scripts/long-tests injected-bugs)'
 suite torture anyone 'Kill, pause, slow and partition nodes for TORTURE_MINUTES=15, while databases move' '
     rust_test torture under_random_faults'
 suite failovers anyone 'Check that Redis clients get no error and no duplicate while 100 leaders fail' '
-    rust_test processes in_100_failovers'
+    rust_test processes $(scripts/long-tests failovers)'
 suite fleet root 'Wipe, copy, rename and slow servers for STEPS=300 steps, or the named steps' '
     use_binary
     scripts/setup test
@@ -75,7 +75,7 @@ suite job-loss anyone 'Count the jobs that catstore and Redis lose while leaders
     use_binary
     scripts/test-clients job-loss'
 suite million-keys anyone 'Kill leaders while half of a million keys migrate' '
-    rust_test processes with_a_million_keys'
+    rust_test processes $(scripts/long-tests million-keys)'
 suite many-groups anyone 'Measure a master with GROUP_COUNT=1000 simulated groups' '
     GROUP_COUNT="${GROUP_COUNT:-1000}" rust_test torture many_groups::'
 suite applications root 'Run real applications behind HAProxy for MINUTES=15, while servers fail and groups come and go' '
@@ -85,7 +85,8 @@ suite cluster-port anyone 'Run cluster clients through elections, growth and a d
     use_binary
     scripts/test-clients cluster-port'
 suite huge-collections anyone 'Run huge transactions, and commands on collections of MEMBERS=10000000 members' '
-    CATSTORE_TEST_MEMBERS="${MEMBERS:-10000000}" rust_test processes huge_collections:: hash_value_of_100_mib --test-threads 1'
+    export CATSTORE_TEST_MEMBERS="${MEMBERS:-10000000}"
+    rust_test processes $(scripts/long-tests huge-collections) --test-threads 1'
 suite overwrite anyone 'Check disk use while OVERWRITE_GIB=10 of data is overwritten five times' '
     rust_test torture overwrite::'
 suite larger-than-memory root 'Repair, verify, back up, move and restore 4 GB on servers with 512 MiB and slow disks' '

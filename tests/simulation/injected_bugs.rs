@@ -185,7 +185,7 @@ const BUGS: [(Bug, &str); 56] = [
 const MAX_SEEDS: usize = 1000;
 
 #[test]
-#[ignore = "takes minutes; use `make qualify SUITES=injected-bugs`"]
+#[ignore = "make qualify SUITES=injected-bugs"]
 fn every_injected_bug_is_detected() {
     let only = std::env::var("BUG").ok();
     let is_selected = |bug: Bug| only.as_ref().is_none_or(|name| *name == format!("{bug:?}"));

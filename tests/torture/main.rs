@@ -31,7 +31,7 @@ const RECOVERY_INTERVAL: Duration = Duration::from_secs(60);
 const SLOW_PHASE: Duration = Duration::from_secs(30);
 
 #[test]
-#[ignore = "runs for TORTURE_MINUTES (default 15); use `make qualify SUITES=torture`"]
+#[ignore = "make qualify SUITES=torture"]
 fn history_is_linearizable_under_random_faults() {
     let minutes = measure::setting("TORTURE_MINUTES", DEFAULT_MINUTES);
     let end = Instant::now() + Duration::from_secs_f64(60.0 * minutes);

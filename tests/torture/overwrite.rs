@@ -65,7 +65,7 @@ impl Values {
 }
 
 #[test]
-#[ignore = "writes six times OVERWRITE_GIB (default 10); use `make qualify SUITES=overwrite`"]
+#[ignore = "make qualify SUITES=overwrite"]
 fn disk_use_is_bounded_while_data_is_overwritten() {
     let size = (setting("OVERWRITE_VALUE_KIB", 16.0) * 1024.0) as usize;
     let count = (setting("OVERWRITE_GIB", 10.0) * 1024.0 * MIB) as usize / size;

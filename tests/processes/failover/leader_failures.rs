@@ -152,7 +152,7 @@ fn clients_notice_only_a_pause() {
 }
 
 #[test]
-#[ignore = "takes minutes; use `make qualify SUITES=failovers`"]
+#[ignore = "make qualify SUITES=failovers"]
 fn clients_notice_only_a_pause_in_100_failovers() {
     fail_leaders(100, &[]);
 }

@@ -34,7 +34,7 @@ const GENERIC_COMMANDS: &str = "TYPE $key; EXISTS $key; MEMORY USAGE $key; OBJEC
     !RENAME {k}renamed $key";
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn hash() {
     check(
         |numbers| load_many("HSET", numbers, |number| format!("m{number} {number}")),
@@ -47,7 +47,7 @@ fn hash() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn list() {
     check(
         |numbers| load_many("RPUSH", numbers, |number| format!("m{number}")),
@@ -60,7 +60,7 @@ fn list() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn set() {
     check(
         |numbers| load_many("SADD", numbers, |number| format!("m{number}")),
@@ -74,7 +74,7 @@ fn set() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn sorted_set() {
     check(
         |numbers| load_many("ZADD", numbers, |number| format!("{number} m{number}")),
@@ -90,7 +90,7 @@ fn sorted_set() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn stream() {
     // `XADD` adds only one entry at a time, so each entry needs its own command.
     check(
@@ -107,7 +107,7 @@ fn stream() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn long_transactions() {
     let target = Target::start(None);
     let mut redis = target.connect();
@@ -129,7 +129,7 @@ fn long_transactions() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn replies_larger_than_memory() {
     const ELEMENTS: usize = 2 << 20;
     let Some(cgroups) = (0..3).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
@@ -157,7 +157,7 @@ fn replies_larger_than_memory() {
 }
 
 #[test]
-#[ignore = "takes minutes"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn rdb_round_trip_in_bounded_memory() {
     let Some(cgroups) = (0..4).map(|_| Cgroup::new("memory")).collect::<Option<Vec<_>>>() else { return };
     cgroups.iter().for_each(|cgroup| cgroup.set_limit(&(512 << 20).to_string()));

@@ -45,7 +45,7 @@ fn migration_survives_leader_failures() {
 }
 
 #[test]
-#[ignore = "takes minutes; run with make qualify SUITES=million-keys"]
+#[ignore = "make qualify SUITES=million-keys"]
 fn migration_survives_leader_failures_with_a_million_keys() {
     migrate_while_killing_leaders(10_000, None, Duration::from_secs(900));
 }

@@ -643,7 +643,7 @@ fn rollback_starts_a_new_chain_and_old_chains_expire() {
 }
 
 #[test]
-#[ignore = "takes minutes; use `make qualify SUITES=backup`"]
+#[ignore = "make qualify SUITES=backup"]
 fn five_gibibytes_pass_through_processes_of_half_a_gibibyte() {
     let Some(cgroup) = Cgroup::new("memory") else { return };
     cgroup.set_limit(&(512 << 20).to_string());

@@ -132,7 +132,7 @@ fn keys_of_extreme_shapes_survive_every_transfer() {
 }
 
 #[test]
-#[ignore = "takes gigabytes; use `make qualify SUITES=huge-collections`"]
+#[ignore = "make qualify SUITES=huge-collections"]
 fn hash_value_of_100_mib_survives_a_migration_and_every_transfer() {
     let env = TestEnv::new();
     let value = Rng::from_env().bytes(100 * MIB);

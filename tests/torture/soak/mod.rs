@@ -41,7 +41,7 @@ const MIN_DURATION_TO_LEVEL_OFF: Duration = Duration::from_secs(30 * 60);
 const WATCHED: &str = "watched/";
 
 #[test]
-#[ignore = "runs for SOAK_MINUTES (default 60); use `make qualify SUITES=soak`"]
+#[ignore = "make qualify SUITES=soak"]
 fn nothing_is_lost_and_resources_level_off() {
     let duration = Duration::from_secs_f64(60.0 * setting("SOAK_MINUTES", 60.0));
     let csv =

@@ -59,7 +59,7 @@ fn older_base_replaces_a_damaged_one() {
 }
 
 #[test]
-#[ignore = "needs S3; use `make qualify SUITES=backup`"]
+#[ignore = "make qualify SUITES=backup"]
 fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
     let cluster = Cluster::start();
     let master = cluster.server.address();
@@ -107,7 +107,7 @@ fn bucket_is_left_alone_while_idle_and_a_lost_upload_is_no_damage() {
 }
 
 #[test]
-#[ignore = "needs S3; use `make qualify SUITES=backup`"]
+#[ignore = "make qualify SUITES=backup"]
 fn archiver_that_was_overtaken_while_it_started_leaves_no_gap() {
     let cluster = Cluster::start();
     let master = cluster.server.address();
