@@ -7,7 +7,7 @@
 //! The state of a key is the *stamp* of its value, a number unique to each write, or `None` if the key is
 //! absent. An operation that never returned may take effect at any time after its invocation, or not at all.
 //!
-//! `tests/simulation/checker_comparison.rs` tests this checker against an independent implementation.
+//! `tests/simulation/checks/checker_comparison.rs` tests this checker against an independent implementation.
 
 use std::collections::HashSet;
 

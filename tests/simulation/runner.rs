@@ -1,6 +1,6 @@
 //! Runs seeds in parallel and reports the results.
 
-use crate::injected_bugs::Bug;
+use crate::faults::injected_bugs::Bug;
 use crate::world;
 use std::cell::RefCell;
 use std::collections::BTreeMap;

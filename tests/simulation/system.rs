@@ -1,8 +1,8 @@
 //! The simulation kernel: virtual time, the event queue, randomness, the network, and agreement checks.
 
-use crate::injected_bugs::Bug;
-use crate::instrumented::Journal;
-use crate::model::ExpiryTolerance;
+use crate::checks::model::ExpiryTolerance;
+use crate::cluster::instrumented::Journal;
+use crate::faults::injected_bugs::Bug;
 use crate::world::World;
 use catstore::internals::kv;
 use catstore::internals::replica::HistoryLimits;
@@ -98,7 +98,7 @@ impl System {
             changed: Vec::new(),
             power_loss_after_vote: 0,
             keyspace_config: kv::Config::default(),
-            history: crate::watch_feed::history_limits(seed, bug),
+            history: crate::cluster::watch_feed::history_limits(seed, bug),
             journal: Arc::default(),
             cancelled: BTreeSet::new(),
             wrong_clocks: BTreeSet::new(),

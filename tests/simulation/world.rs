@@ -1,16 +1,17 @@
 //! The cluster and clients of one simulation run. A run has a fault period, a recovery period, and final checks.
 
-use crate::client::Client;
-use crate::history::History;
-use crate::injected_bugs::Bug;
-use crate::instrumented::Instrumented;
-use crate::migrator::MigrationDriver;
-use crate::node::{Node, Nodes, SimMachine, at};
-use crate::operator::{Operator, Task};
-use crate::profiles::{Profile, profile};
+use crate::checks::history::History;
+use crate::clients::client::Client;
+use crate::clients::keys;
+use crate::clients::watcher::Watcher;
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::migrator::MigrationDriver;
+use crate::cluster::node::{Node, Nodes, SimMachine, at};
+use crate::cluster::operator::{Operator, Task};
+use crate::cluster::worker;
+use crate::faults::injected_bugs::Bug;
+use crate::faults::profiles::{Profile, profile};
 use crate::system::{Endpoint, MS, SECOND, System};
-use crate::watcher::Watcher;
-use crate::{keys, worker};
 use catstore::internals::access;
 use catstore::internals::cluster::topology::{Settings, Topology, TopologyReply};
 use catstore::internals::kv::migration::MigratedRow;

@@ -1,7 +1,7 @@
 //! Generates random transactions.
 
-use crate::history::History;
-use crate::keys::{self, KEY_COUNT, key};
+use crate::checks::history::History;
+use crate::clients::keys::{self, KEY_COUNT, key};
 use crate::system::System;
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{
@@ -152,7 +152,7 @@ impl<'a> Generator<'a> {
         transaction
     }
 
-    /// Returns up to `max_length` transactions that meet the requirements of [`crate::history::Pipeline`].
+    /// Returns up to `max_length` transactions that meet the requirements of [`crate::checks::history::Pipeline`].
     pub fn pipeline(&mut self, max_length: u64) -> Vec<Transaction> {
         let mut transactions: Vec<Transaction> = Vec::new();
         for _ in 0..self.sys.between(2, max_length) {

@@ -4,10 +4,10 @@
 //! error is left out, so any effect that it had makes the check fail. If its outcome is unknown, the [`Journal`]
 //! tells whether it was committed.
 
-use crate::collection_model::is_timeout;
-use crate::instrumented::{Execution, Journal};
-use crate::model::{ExpiryTolerance, UNKNOWN_COUNT};
-use crate::serializability::{self, Operation};
+use crate::checks::collection_model::is_timeout;
+use crate::checks::model::{ExpiryTolerance, UNKNOWN_COUNT};
+use crate::checks::serializability::{self, Operation};
+use crate::cluster::instrumented::{Execution, Journal};
 use crate::system::System;
 use catstore::internals::kv::{Atomicity, Command, Gather, Key, Outcome, Reply, StringCommand, Transaction};
 use catstore_client::error::{ErrorCode, Result};

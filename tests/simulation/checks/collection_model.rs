@@ -3,8 +3,8 @@
 //! A blocking command takes effect at a single instant, like any other command. Because elements are unique, losing
 //! an element or delivering it twice causes a later reply to contradict the model.
 
-use crate::keys::{self, COLLECTION_COUNT};
-use crate::model::{Check, earliest_expiry, ensure};
+use crate::checks::model::{Check, earliest_expiry, ensure};
+use crate::clients::keys::{self, COLLECTION_COUNT};
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::rdb;
 use catstore::internals::kv::types::geo::{GeoCommand, GeoOutput};

@@ -7,12 +7,12 @@
 //!
 //! Watchers only read, and have their own random number generator, so they do not affect the rest of a run.
 
-use crate::change_history::{Mirror, Offsets};
-use crate::injected_bugs::Bug;
-use crate::instrumented::Instrumented;
-use crate::node::Nodes;
+use crate::checks::change_history::{Mirror, Offsets};
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::node::Nodes;
+use crate::cluster::watch_feed::{self, Feed};
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, SECOND, System};
-use crate::watch_feed::{self, Feed};
 use crate::world::World;
 use catstore::internals::cluster::topology::Secret;
 use catstore::internals::kv::changes::{

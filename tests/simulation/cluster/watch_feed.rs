@@ -1,8 +1,8 @@
 //! The member side of a watch, which reads the log and lists keys. Change feed bugs are injected here.
 
-use crate::injected_bugs::Bug;
-use crate::instrumented::Instrumented;
-use crate::node::Nodes;
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::node::Nodes;
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, System};
 use catstore::internals::access::Caller;
 use catstore::internals::encoding::codec::Blob;

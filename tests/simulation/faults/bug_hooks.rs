@@ -1,9 +1,9 @@
 //! Implements injected bugs from outside the production code, by withholding disk writes and by tampering
 //! with Raft messages and migration steps.
 
-use crate::collection_rows;
-use crate::injected_bugs::Bug;
-use crate::keys;
+use crate::checks::collection_rows;
+use crate::clients::keys;
+use crate::faults::injected_bugs::Bug;
 use crate::world::World;
 use bytes::Bytes;
 use catstore::internals::kv::migration::{Import, MigratedRow, Step};

@@ -1,7 +1,7 @@
 //! Both sides of a chunked snapshot transfer.
 
-use crate::injected_bugs::Bug;
-use crate::node::{Node, SimMachine, at};
+use crate::cluster::node::{Node, SimMachine, at};
+use crate::faults::injected_bugs::Bug;
 use crate::system::{MS, System};
 use catstore::internals::replica::raft::snapshot::{self, Fetch};
 use catstore::internals::store::doubles::MemoryBuilder;

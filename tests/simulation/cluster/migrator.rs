@@ -1,10 +1,10 @@
 //! Drives slot migrations. The production [`Migrator`] on each group leader decides the next step; this
 //! module performs its reads, proposals and requests to the target group over the simulated network.
 
-use crate::bug_hooks;
-use crate::injected_bugs::Bug;
-use crate::instrumented::Instrumented;
-use crate::node::{Node, Process, at};
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::node::{Node, Process, at};
+use crate::faults::bug_hooks;
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World};
 use catstore::internals::kv::migration::{Inputs, Migrator, MigratorAction, Step, read_chunk};

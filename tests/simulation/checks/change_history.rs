@@ -3,7 +3,7 @@
 //! The history is derived from the rows written when an entry is applied, not from the tags that the change feed
 //! reads. Every write to a record in a slot that the group owns is a change.
 
-use crate::watch_feed::RetentionGuarantee;
+use crate::cluster::watch_feed::RetentionGuarantee;
 use catstore::internals::kv::Published;
 use catstore::internals::kv::changes::{ChangeKind, Filter, KeyChange};
 use catstore::internals::store::keys::record_key;

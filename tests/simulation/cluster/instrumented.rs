@@ -1,12 +1,12 @@
 //! A wrapper around the production keyspace that records which transactions commit. It also implements the injected
 //! bugs that affect evaluation.
 
-use crate::bug_hooks;
-use crate::change_history::ChangeHistory;
-use crate::collection_rows;
-use crate::databases::Database;
-use crate::injected_bugs::Bug;
-use crate::upgrade::{self, OldBuild, Upgrade};
+use crate::checks::change_history::ChangeHistory;
+use crate::checks::collection_rows;
+use crate::faults::bug_hooks;
+use crate::faults::injected_bugs::Bug;
+use crate::scenarios::databases::Database;
+use crate::scenarios::upgrade::{self, OldBuild, Upgrade};
 use bytes::Bytes;
 use catstore::internals::kv::{
     self, Command, Keyspace, Outcome, Published, Reply, Request, Response, Stop, Transaction,

@@ -1,9 +1,10 @@
 //! Checks that every worker reaches every database, however often that has moved, and whatever its own replica holds.
 
-use crate::client::local_member;
-use crate::injected_bugs::Bug;
+use crate::clients::client::local_member;
+use crate::clients::keys;
+use crate::faults::injected_bugs::Bug;
+use crate::scenarios::databases;
 use crate::world::World;
-use crate::{databases, keys};
 use catstore::internals::access::Caller;
 use catstore::internals::kv::{Key, StringCommand, Transaction};
 use catstore::internals::router::{

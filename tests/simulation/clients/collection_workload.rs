@@ -1,8 +1,8 @@
 //! Generates commands on collections and block strings, including blocking ones.
 
-use crate::keys::{self, COLLECTION_SLOTS, Kind, collection};
-use crate::scripts::Program;
-use crate::workload::Generator;
+use crate::clients::keys::{self, COLLECTION_SLOTS, Kind, collection};
+use crate::clients::scripts::Program;
+use crate::clients::workload::Generator;
 use bytes::Bytes;
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::types::list::End;

@@ -1,8 +1,8 @@
 //! A scripted fault: an outgoing voter becomes leader during a joint configuration, commits its own removal,
 //! and is then partitioned. The remaining members must make progress without it.
 
-use crate::node::StopKind;
-use crate::profiles::Fault;
+use crate::cluster::node::StopKind;
+use crate::faults::profiles::Fault;
 use crate::system::{Endpoint, MS, SECOND};
 use crate::world::World;
 use catstore::internals::store::log::RaftLog as _;
@@ -99,7 +99,7 @@ impl World {
                 Some(Stage::Leading(outgoing))
             }
             Stage::Removed(outgoing) => {
-                let has_left_joint = |id: u64, process: &crate::node::Process<_>| {
+                let has_left_joint = |id: u64, process: &crate::cluster::node::Process<_>| {
                     let membership = process.member.core().membership();
                     id != outgoing && membership.voters_outgoing.is_empty() && membership.voters.contains(&id)
                 };

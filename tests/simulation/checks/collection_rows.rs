@@ -80,7 +80,7 @@ pub fn events(
     let is_served =
         |row: &[u8]| keys::slot_of(row).is_some_and(|slot| keyspace.publish().check_serves(slot).is_ok());
     let event = |(row, value): &(Vec<u8>, Option<Vec<u8>>)| {
-        let is_header = record_key(row).and_then(crate::keys::collection_number).is_some();
+        let is_header = record_key(row).and_then(crate::clients::keys::collection_number).is_some();
         if is_header && let Some(header) = value {
             let (meta, _) = decode_meta(header).ok()?;
             let layout = layout_of(header)?;

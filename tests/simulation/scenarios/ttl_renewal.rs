@@ -4,9 +4,9 @@
 //! keys that are written only once. Their chunks are checked when a group starts to serve their slot, and again at
 //! the end of the run.
 
-use crate::keys;
+use crate::clients::keys;
+use crate::clients::upload::Upload;
 use crate::system::MS;
-use crate::upload::Upload;
 use crate::world::World;
 use catstore::internals::kv::{ExpireFlags, Expiry, Key, KeyCommand, Set, Transaction, Ttl};
 use catstore::internals::replica::StateMachine;

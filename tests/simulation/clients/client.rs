@@ -4,16 +4,16 @@
 //! A client also models the node that it is connected to: either a worker, or a node without a replica, such as a
 //! master. Its view of the cluster is refreshed only occasionally.
 
-use crate::collection_model::is_timeout;
-use crate::history::{History, Pipeline};
-use crate::injected_bugs::Bug;
-use crate::instrumented::{Instrumented, TaggedRequest};
-use crate::keys::{self, KEY_COUNT};
-use crate::node::{Nodes, at};
+use crate::checks::collection_model::is_timeout;
+use crate::checks::history::{History, Pipeline};
+use crate::clients::keys::{self, KEY_COUNT};
+use crate::clients::upload::Upload;
+use crate::clients::workload::{Generator, LARGE_VALUE_SIZE};
+use crate::cluster::instrumented::{Instrumented, TaggedRequest};
+use crate::cluster::node::{Nodes, at};
+use crate::cluster::worker::Incoming;
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, SECOND, System};
-use crate::upload::Upload;
-use crate::worker::Incoming;
-use crate::workload::{Generator, LARGE_VALUE_SIZE};
 use crate::world::{Caller, Response, World};
 use catstore::internals::access::Databases;
 use catstore::internals::access::{self, Role};
@@ -127,7 +127,7 @@ impl World {
                 client.needs_route_refresh = false;
                 if process.live.published.version() > client.view.version() {
                     client.view = process.live.published.view();
-                    crate::routes::tamper_with_view(sys.bug, &mut client.view);
+                    crate::scenarios::routes::tamper_with_view(sys.bug, &mut client.view);
                 }
             }
         }

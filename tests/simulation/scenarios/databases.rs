@@ -3,10 +3,10 @@
 //!
 //! No client removes a key whose name starts with [`KEPT`], so if its record disappears, the group has removed it.
 
-use crate::injected_bugs::Bug;
-use crate::operator::Task;
+use crate::clients::upload::Upload;
+use crate::cluster::operator::Task;
+use crate::faults::injected_bugs::Bug;
 use crate::system::{MS, SECOND};
-use crate::upload::Upload;
 use crate::world::World;
 use catstore::internals::cluster::topology::TopologyCommand;
 use catstore::internals::kv::verify::recount_sizes;

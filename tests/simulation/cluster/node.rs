@@ -3,9 +3,9 @@
 //! The process runs a *round* whenever it has work, unless it is busy or paused. A round consumes virtual
 //! time, so messages sent before an fsync leave earlier than those sent after it.
 
-use crate::bug_hooks;
-use crate::injected_bugs::Bug;
-use crate::snapshot_transfer::SnapshotTransfer;
+use crate::cluster::snapshot_transfer::SnapshotTransfer;
+use crate::faults::bug_hooks;
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, System};
 use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::raft_id;
@@ -69,7 +69,7 @@ pub enum StopKind {
     Close,
 }
 
-/// A group clock that gains this many milliseconds stays within [`crate::model::ExpiryTolerance::SKEWED`].
+/// A group clock that gains this many milliseconds stays within [`crate::checks::model::ExpiryTolerance::SKEWED`].
 const MAX_HARMLESS_LAG_MS: i64 = 3000;
 
 /// A machine's monotonic clock and wall clock.

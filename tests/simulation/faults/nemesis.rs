@@ -1,9 +1,9 @@
 //! Fault injection.
 
-use crate::instrumented::Instrumented;
-use crate::node::{Node, Nodes, SimMachine, StopKind, at};
-use crate::operator::Task;
-use crate::profiles::Fault::{self, *};
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::node::{Node, Nodes, SimMachine, StopKind, at};
+use crate::cluster::operator::Task;
+use crate::faults::profiles::Fault::{self, *};
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::world::World;
 use catstore::internals::cluster::membership::index_of;

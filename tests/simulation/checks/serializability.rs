@@ -7,8 +7,8 @@
 //! The search tries transactions in the order in which the simulator saw them execute. This makes the running
 //! time nearly linear for a correct history, but does not affect which orders are accepted.
 
-use crate::collection_model::is_timeout;
-use crate::model::{ExpiryTolerance, Model};
+use crate::checks::collection_model::is_timeout;
+use crate::checks::model::{ExpiryTolerance, Model};
 use catstore::internals::kv::{Outcome, Transaction};
 use foldhash::HashSet;
 use std::hash::BuildHasher;
@@ -248,7 +248,7 @@ impl Search<'_> {
 
 mod tests {
     use super::*;
-    use crate::keys::key;
+    use crate::clients::keys::key;
     use catstore::internals::kv::{KeyCommand, Reply, StringCommand};
 
     fn operation(

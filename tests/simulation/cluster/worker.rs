@@ -3,11 +3,11 @@
 //! The chunks of a value in a reply are read in the background. These reads take virtual time, so they race with
 //! writes.
 
-use crate::injected_bugs::Bug;
-use crate::instrumented::{Instrumented, InstrumentedConfig, Leaks, TaggedRequest};
-use crate::node::{Node, Nodes, Process, SimMachine, at};
+use crate::clients::workload::LARGE_VALUE_SIZE;
+use crate::cluster::instrumented::{Instrumented, InstrumentedConfig, Leaks, TaggedRequest};
+use crate::cluster::node::{Node, Nodes, Process, SimMachine, at};
+use crate::faults::injected_bugs::Bug;
 use crate::system::{Endpoint, MS, System};
-use crate::workload::LARGE_VALUE_SIZE;
 use crate::world::{Caller, Response, World, respond};
 use catstore::internals::kv::chunks::read_chunk;
 use catstore::internals::kv::{
@@ -54,7 +54,7 @@ struct ChunkReader {
 /// them.
 pub fn random_config(sys: &mut System) -> kv::Config {
     let handler = if sys.bug == Bug::ScriptWriteLost {
-        crate::bug_hooks::call_without_sets
+        crate::faults::bug_hooks::call_without_sets
     } else {
         kv::execute_script_call
     };
@@ -223,7 +223,7 @@ impl Node<Instrumented> {
         if !request.stale {
             sys.acknowledge(self.group, version);
         }
-        crate::bug_hooks::tamper_with_snapshot(sys.bug, self.group, &mut snapshot);
+        crate::faults::bug_hooks::tamper_with_snapshot(sys.bug, self.group, &mut snapshot);
         let clock = process.group_clock(self.clock.ms(sys.now));
         let mut response = kv::Response::default();
         let mut progress = kv::read(&snapshot, request, &mut response, clock, ReadBudget::Small, &|| 0);

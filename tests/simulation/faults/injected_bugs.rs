@@ -1,6 +1,6 @@
 //! Mutation tests for the simulator: each deliberately injected bug must make some seed fail.
 
-use crate::profiles::profile;
+use crate::faults::profiles::profile;
 use crate::runner;
 
 /// A bug that can be injected into a run.

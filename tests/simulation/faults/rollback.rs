@@ -7,7 +7,7 @@
 //! A worker can also learn of a rollback from the master on the same disk, and is then suspect. Every
 //! guarantee must hold even if the members that have seen its later state stay away for a long time.
 
-use crate::node::{Node, SimMachine, StopKind, at};
+use crate::cluster::node::{Node, SimMachine, StopKind, at};
 use crate::system::{Endpoint, MS, SECOND};
 use crate::world::World;
 use catstore::internals::replica::raft::envelope::MASTERS;

@@ -1,10 +1,11 @@
 //! Checks that run after the recovery period: the cluster is available, memberships match the topology, no
 //! acknowledged write is lost, and migrations and uploads left nothing behind.
 
-use crate::instrumented::Instrumented;
-use crate::node::{Nodes, Process, SimMachine};
+use crate::checks::collection_rows;
+use crate::cluster::instrumented::Instrumented;
+use crate::cluster::node::{Nodes, Process, SimMachine};
+use crate::scenarios::databases;
 use crate::world::World;
-use crate::{collection_rows, databases};
 use catstore::internals::cluster::membership::{
     DesiredMembership, desired_master_membership, desired_membership,
 };

@@ -3,9 +3,9 @@
 //! The model does not predict versions. It learns each one when a reply first reveals it, and requires the
 //! versions of a key to increase.
 
-use crate::collection_model::Collections;
-use crate::keys::{self, KEY_COUNT};
-use crate::scripts;
+use crate::checks::collection_model::Collections;
+use crate::clients::keys::{self, KEY_COUNT};
+use crate::clients::scripts;
 use crate::system::MS;
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{

@@ -1,6 +1,6 @@
 //! The Lua scripts that clients run, and their sequential specification.
 
-use crate::model::{Check, Model, ensure};
+use crate::checks::model::{Check, Model, ensure};
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{Command, Key, Reply, Script, ScriptCommand};
 use std::sync::LazyLock;

@@ -1,8 +1,8 @@
 //! The simulated control plane: node registration and replacement, heartbeats, failure detection and
 //! migration planning. Every change goes through the replicated topology.
 
-use crate::migrator::Assignments;
-use crate::node::{Node, Nodes, Process, SimMachine, StopKind, at};
+use crate::cluster::migrator::Assignments;
+use crate::cluster::node::{Node, Nodes, Process, SimMachine, StopKind, at};
 use crate::system::{Endpoint, MS, SECOND, System};
 use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::{desired_membership, index_of, raft_id};
