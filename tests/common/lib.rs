@@ -11,30 +11,18 @@
 // Helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
-pub mod background;
-pub mod cgroup;
-pub mod cluster;
-pub mod collections;
-pub mod fake_clock;
-pub mod fleet;
-pub mod history;
-pub mod http_client;
-pub mod library_load;
-pub mod linearizability;
-pub mod moves;
-pub mod net;
-pub mod node_process;
-pub mod probes;
-pub mod random_commands;
-pub mod redis_client;
-pub mod slow_faults;
-pub mod tenants;
-pub mod test_env;
-pub mod tmpfs;
-pub mod watch_workload;
-pub mod watcher;
-pub mod workload;
-pub mod writers;
+mod clients;
+mod faults;
+mod nodes;
+mod workloads;
+
+pub use clients::{http_client, redis_client, watcher};
+pub use faults::{cgroup, fake_clock, net, slow_faults, tmpfs};
+pub use nodes::{background, cluster, fleet, node_process, tenants, test_env};
+pub use workloads::{
+    collections, history, library_load, linearizability, moves, probes, random_commands, watch_workload,
+    workload, writers,
+};
 
 pub use cluster::{Cluster, SplitCluster};
 pub use fleet::{Fleet, Links};

@@ -64,7 +64,7 @@ class Rig:
         self.servers = []
         files = site.directory
         run(binary, "token", "tls", DOMAIN, "--san", f"*.{DOMAIN}", cwd=files)
-        run("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/slow_fsync.c")
+        run("cc", "-shared", "-fPIC", "-o", files / "slow.so", ROOT / "tests/common/faults/slow_fsync.c")
         self.token = (files / "catstore-token").read_text().split()[-1]
         self.tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         self.tls.load_verify_locations(files / "catstore-ca.pem")

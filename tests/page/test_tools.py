@@ -12,7 +12,7 @@ from tests.harness import BINARY
 from .console import HOSTILE
 from .nodes import repeating
 
-SLOW_FSYNC = pathlib.Path(__file__).parents[1] / "common/slow_fsync.c"
+SLOW_FSYNC = pathlib.Path(__file__).parents[1] / "common/faults/slow_fsync.c"
 
 
 def test_command_line(cluster, console):

@@ -1,7 +1,7 @@
 //! A minimal HTTP/1.1 client over a plain socket. It sends exactly what a test specifies, including malformed
 //! requests, and parses replies strictly.
 
-use super::WAIT_TIMEOUT;
+use crate::WAIT_TIMEOUT;
 use serde_json::Value;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -228,7 +228,7 @@ pub fn read_reply(stream: &mut impl BufRead, is_head: bool) -> io::Result<Reply>
 /// The status code and headers of a response.
 type Head = (u16, Vec<(String, String)>);
 
-pub(super) fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
+pub(crate) fn read_head(stream: &mut impl BufRead) -> io::Result<Head> {
     let line = read_line(stream)?;
     let status = line.split(' ').nth(1).and_then(|code| code.parse().ok());
     let status = status.ok_or_else(|| invalid_data(&format!("not a status line: {line:?}")))?;
@@ -257,7 +257,7 @@ pub fn read_line(stream: &mut impl BufRead) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&line).into_owned())
 }
 
-pub(super) fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
+pub(crate) fn read_chunks(stream: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut body = Vec::new();
     loop {
         let line = read_line(stream)?;

@@ -1,7 +1,7 @@
 //! Per-test isolation (directories, environment variables, ports) and helpers for running commands.
 
-use super::node_process::{Node, NodeSpec};
-use super::{WAIT_TIMEOUT, sleep_ms};
+use crate::node_process::{Node, NodeSpec};
+use crate::{WAIT_TIMEOUT, sleep_ms};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::io::{self, Read};
@@ -94,7 +94,7 @@ impl TestEnv {
     /// Creates an empty environment.
     #[expect(clippy::new_without_default, reason = "it creates directories")]
     pub fn new() -> TestEnv {
-        super::raise_open_file_limit();
+        crate::raise_open_file_limit();
         let dir = tempfile::Builder::new()
             .prefix("catstore-test-")
             .tempdir()

@@ -1,6 +1,6 @@
 //! The smallest clusters.
 
-use super::{CmdOutput, Node, TestEnv};
+use crate::{CmdOutput, Node, TestEnv};
 use std::sync::OnceLock;
 
 /// One server.

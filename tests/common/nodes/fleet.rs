@@ -1,11 +1,11 @@
 //! A replicated cluster, whose nodes can be killed, paused, slowed down and partitioned.
 
-use super::cgroup::Cgroup;
-use super::http_client::{Reply, Session};
-use super::net::Net;
-use super::slow_faults::with_slowable_disk;
-use super::test_env::found_cluster;
-use super::{CmdOutput, Node, NodeSpec, TestEnv, sleep_ms, wait_until};
+use crate::cgroup::Cgroup;
+use crate::http_client::{Reply, Session};
+use crate::net::Net;
+use crate::slow_faults::with_slowable_disk;
+use crate::test_env::found_cluster;
+use crate::{CmdOutput, Node, NodeSpec, TestEnv, sleep_ms, wait_until};
 use serde_json::{Value, json};
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -166,7 +166,7 @@ impl Fleet {
 
     /// Returns the spec of a node that uses the links of this fleet.
     pub fn spec(&self, role: &str, args: &[&str]) -> NodeSpec {
-        let mut spec = self.env.node_spec(role, super::free_port(), args);
+        let mut spec = self.env.node_spec(role, crate::free_port(), args);
         if let Some(net) = &self.net {
             spec.args.extend(["--advertise".to_owned(), net.add_proxy(spec.port)]);
         }
@@ -279,8 +279,8 @@ impl Fleet {
     pub fn wait_for_writes(&self, ports: &[u16]) {
         for port in ports {
             wait_until(&format!("a write through port {port} succeeds"), || {
-                let mut session = Session::with_timeout(*port, super::WAIT_TIMEOUT);
-                let reply = session.send("PUT", &super::node_process::kv("await"), &[], Some(b"x")).ok()?;
+                let mut session = Session::with_timeout(*port, crate::WAIT_TIMEOUT);
+                let reply = session.send("PUT", &crate::node_process::kv("await"), &[], Some(b"x")).ok()?;
                 matches!(reply.status, 200 | 201).then_some(())
             });
         }

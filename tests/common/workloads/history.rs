@@ -2,9 +2,9 @@
 //!
 //! Every written value starts with a *stamp*, a number that identifies the write.
 
-use super::linearizability::{self, Effect, Op, Precondition, Verdict};
-use super::node_process::kv;
-use super::{Session, wait_until};
+use crate::linearizability::{self, Effect, Op, Precondition, Verdict};
+use crate::node_process::kv;
+use crate::{Session, wait_until};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;

@@ -4,9 +4,9 @@
 //! Each writer has its own keys and sends one request at a time. It puts and deletes single keys, and writes
 //! sets of three keys in atomic batches.
 
-use super::http_client::{Reply, Session};
-use super::node_process::kv;
-use super::{Node, Rng};
+use crate::http_client::{Reply, Session};
+use crate::node_process::kv;
+use crate::{Node, Rng};
 use serde_json::json;
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -97,7 +97,7 @@ impl Writer {
                     total_acked.fetch_add(1, Ordering::Relaxed);
                 }
                 WriteOutcome::Unreachable => return,
-                WriteOutcome::Rejected | WriteOutcome::Unknown => super::sleep_ms(5),
+                WriteOutcome::Rejected | WriteOutcome::Unknown => crate::sleep_ms(5),
             }
         }
     }

@@ -5,8 +5,8 @@
 //! link heals, even if the sender has closed the connection in the meantime. A broken link drops its
 //! connections.
 
-use super::node_process::pid_for_port;
-use super::sleep_ms;
+use crate::node_process::pid_for_port;
+use crate::sleep_ms;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -60,7 +60,7 @@ impl Net {
     /// Starts a proxy for the node on `port`, and returns the address that the node must advertise.
     pub fn add_proxy(&self, port: u16) -> String {
         // `free_port` avoids the ephemeral range, so no outgoing connection can be using the port.
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, super::free_port())).expect("bind the proxy");
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, crate::free_port())).expect("bind the proxy");
         let address = listener.local_addr().expect("get the proxy address");
         self.shared.ports.write().expect("lock the ports").push(port);
         self.shared.listeners.lock().expect("lock the listeners").push(address);

@@ -7,11 +7,11 @@
 // Test helpers may panic, like the tests that call them.
 #![allow(clippy::unwrap_used)]
 
-use super::http_client::{Reply, Session, percent_encode};
-use super::node_process::kv;
-use super::redis_client::{Redis, Value, encode_command};
-use super::watcher::{Change, Received, Watcher};
-use super::{Rng, WAIT_TIMEOUT, sleep_ms, wait_until};
+use crate::http_client::{Reply, Session, percent_encode};
+use crate::node_process::kv;
+use crate::redis_client::{Redis, Value, encode_command};
+use crate::watcher::{Change, Received, Watcher};
+use crate::{Rng, WAIT_TIMEOUT, sleep_ms, wait_until};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
@@ -153,7 +153,7 @@ pub fn list_versions(port: u16, prefix: &str) -> BTreeMap<String, u64> {
                 Session::new(port).send("GET", &format!("/kv?prefix={prefix}{after}"), &[], None).ok()?;
             (reply.status == 200).then(|| reply.json())
         });
-        let keys = super::listed_keys(&page);
+        let keys = crate::listed_keys(&page);
         let Some(last) = keys.last() else { return versions };
         after = format!("&after={}", percent_encode(last));
         let version = |entry: &serde_json::Value| entry["version"].as_u64().unwrap();

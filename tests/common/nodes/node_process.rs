@@ -1,8 +1,8 @@
 //! Node processes. A [`NodeSpec`] describes how to start a node, and a [`Node`] is the running process.
 
-use super::http_client::{self, Reply, Session};
-use super::test_env::{CapturedPipe, CmdOutput};
-use super::{WAIT_TIMEOUT, sleep_ms, wait_until};
+use crate::http_client::{self, Reply, Session};
+use crate::test_env::{CapturedPipe, CmdOutput};
+use crate::{WAIT_TIMEOUT, sleep_ms, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -65,7 +65,7 @@ impl NodeSpec {
     /// Moves the node to a free port, and tells it so with `--renamed-from`.
     pub fn renamed(self) -> NodeSpec {
         let previous = self.advertised();
-        self.port(super::free_port()).with_option("--renamed-from", &previous)
+        self.port(crate::free_port()).with_option("--renamed-from", &previous)
     }
 
     /// Sets the working directory.

@@ -1,6 +1,6 @@
 //! Makes nodes slow without stopping them: their disks, their share of a CPU, or everything for a moment.
 
-use super::{Node, NodeSpec, TestEnv, run_command, sleep_ms};
+use crate::{Node, NodeSpec, TestEnv, run_command, sleep_ms};
 use rustix::process::Signal;
 use std::fs;
 use std::path::PathBuf;

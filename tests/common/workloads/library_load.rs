@@ -80,7 +80,7 @@ fn run_client(number: usize, client: &Client, stop: &AtomicBool) -> LoadReport {
         }
         report.max_latency = report.max_latency.max(start.elapsed());
         report.writes += 1;
-        super::sleep_ms(5);
+        crate::sleep_ms(5);
     }
     report
 }

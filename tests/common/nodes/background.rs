@@ -1,7 +1,7 @@
 //! Commands that run until they are stopped.
 
-use super::test_env::CapturedPipe;
-use super::{ChildGuard, wait_up_to};
+use crate::test_env::CapturedPipe;
+use crate::{ChildGuard, wait_up_to};
 use rustix::process::{Pid, Signal, kill_process};
 use std::process::{Command, Stdio};
 use std::time::Duration;

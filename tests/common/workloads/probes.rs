@@ -5,8 +5,8 @@
 //! message once, for as long as its connection lasts. Only a change of the leader may reorder messages, and only
 //! those of transactions.
 
-use super::redis_client::{Redis, Value};
-use super::{sleep_ms, wait_until};
+use crate::redis_client::{Redis, Value};
+use crate::{sleep_ms, wait_until};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, ErrorKind};
@@ -289,6 +289,6 @@ fn receive(shared: &Shared, redis: &mut Redis) -> Option<Value> {
             return None;
         }
     }
-    redis.0.get_ref().set_read_timeout(Some(super::WAIT_TIMEOUT)).ok()?;
+    redis.0.get_ref().set_read_timeout(Some(crate::WAIT_TIMEOUT)).ok()?;
     redis.read().ok()
 }

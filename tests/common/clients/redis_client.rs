@@ -1,7 +1,7 @@
 //! A minimal Redis client: RESP2 over a plain socket. Also starts real Redis servers.
 
-use super::http_client::{connect, invalid_data, read_line};
-use super::{ChildGuard, TestEnv, free_port, wait_until};
+use crate::http_client::{connect, invalid_data, read_line};
+use crate::{ChildGuard, TestEnv, free_port, wait_until};
 use std::io::{self, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
@@ -143,7 +143,7 @@ pub fn start_redis_server(env: &TestEnv, program: &str, options: &[&str]) -> (Ch
 pub fn current_redis() -> Option<String> {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/redis-8/bin/redis-server");
     if !std::path::Path::new(path).exists() {
-        super::report_skipped("Redis 8 is missing; install micromamba, and run `scripts/setup test`");
+        crate::report_skipped("Redis 8 is missing; install micromamba, and run `scripts/setup test`");
         return None;
     }
     Some(path.to_owned())
@@ -153,5 +153,5 @@ pub fn current_redis() -> Option<String> {
 /// default is the one that the system has. One that is missing is skipped.
 pub fn servers_to_test() -> Vec<String> {
     let list = std::env::var("CATSTORE_TEST_SERVERS").unwrap_or_else(|_| "redis-server".into());
-    list.split(' ').filter(|program| super::has_program(program)).map(str::to_owned).collect()
+    list.split(' ').filter(|program| crate::has_program(program)).map(str::to_owned).collect()
 }

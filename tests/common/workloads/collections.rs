@@ -1,6 +1,6 @@
 //! Sample keys of every type, and helpers for comparing their contents between servers.
 
-use super::redis_client::{Redis, Value};
+use crate::redis_client::{Redis, Value};
 
 /// The number of elements in each large sample collection, enough to span several pages.
 pub const LARGE_LEN: usize = 2500;

@@ -1,8 +1,8 @@
 //! A cluster with tokens for several tenants.
 
-use super::redis_client::{self, Redis};
-use super::test_env::found_cluster;
-use super::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
+use crate::redis_client::{self, Redis};
+use crate::test_env::found_cluster;
+use crate::{Node, NodeSpec, Reply, Session, TestEnv, free_port, wait_until};
 use serde_json::{Value, json};
 use std::sync::OnceLock;
 

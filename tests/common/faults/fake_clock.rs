@@ -1,6 +1,6 @@
 //! Shifts the wall clock of selected nodes with libfaketime. Monotonic clocks are not affected.
 
-use super::{NodeSpec, TestEnv};
+use crate::{NodeSpec, TestEnv};
 use std::fs;
 use std::path::PathBuf;
 

@@ -1,8 +1,8 @@
 //! A strict client for `GET /watch`, and a watcher that reconnects to other nodes and resumes from its last event,
 //! like a browser's `EventSource`.
 
-use super::http_client::{Reply, connect, encode_request, invalid_data, read_chunks, read_head, read_line};
-use super::{sleep_ms, wait_until};
+use crate::http_client::{Reply, connect, encode_request, invalid_data, read_chunks, read_head, read_line};
+use crate::{sleep_ms, wait_until};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeMap;

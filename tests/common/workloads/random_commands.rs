@@ -1,6 +1,6 @@
 //! Generates random Redis commands, valid and invalid, on a few keys of every type.
 
-use super::Rng;
+use crate::Rng;
 
 /// Command templates. `a|b` is a choice, and a leading `?` makes an item optional. `+` joins arguments within
 /// an item, and `;` separates commands. See [`argument`] for the `$` placeholders.

@@ -1,8 +1,8 @@
 //! Moves databases from group to group, and checks that every node still reaches them.
 
-use super::fleet::try_get;
-use super::redis_client::{Redis, Value};
-use super::{Node, TestEnv, sleep_ms, wait_until};
+use crate::fleet::try_get;
+use crate::redis_client::{Redis, Value};
+use crate::{Node, TestEnv, sleep_ms, wait_until};
 use catstore_client::api::ClusterView;
 use catstore_client::api::slots::database_slots;
 

@@ -4,10 +4,10 @@
 //! Each attempt goes to a random node. An attempt that certainly had no effect (such as a 503) is retried. A
 //! write with an unknown outcome is retried only if it has a request ID, which the retry reuses.
 
-use super::history::{Condition, Event, History, Request, Response, parse_stamp};
-use super::http_client::{Reply, Session};
-use super::node_process::kv;
-use super::{Rng, wait_until};
+use crate::history::{Condition, Event, History, Request, Response, parse_stamp};
+use crate::http_client::{Reply, Session};
+use crate::node_process::kv;
+use crate::{Rng, wait_until};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -153,7 +153,7 @@ impl Workload {
         let shared = self.shared;
         shared.history.read_all(ports);
         let name = format!("history-{}-{}.txt", std::process::id(), shared.history.len());
-        shared.history.check(&super::test_env::profile_dir().with_file_name("tmp").join(name));
+        shared.history.check(&crate::test_env::profile_dir().with_file_name("tmp").join(name));
         let unique_keys = shared.unique_keys.lock().expect("lock the unique keys");
         for port in ports {
             let present = keys_with_prefix("once/", *port);
@@ -178,9 +178,9 @@ pub fn keys_with_prefix(prefix: &str, port: u16) -> BTreeSet<String> {
             let reply = Session::new(port).send("GET", &path, &[], None).ok()?;
             (reply.status == 200).then(|| reply.json())
         });
-        let keys = super::listed_keys(&page);
+        let keys = crate::listed_keys(&page);
         let Some(last) = keys.last() else { return all_keys };
-        after = super::percent_encode(last);
+        after = crate::percent_encode(last);
         all_keys.extend(keys);
     }
 }
@@ -225,7 +225,7 @@ impl Client {
                 self.shared.history.add(std::mem::take(&mut self.events));
             }
             let delay_ms = self.rng.below(self.shared.config.max_delay_ms + 1);
-            super::sleep_ms(delay_ms);
+            crate::sleep_ms(delay_ms);
         }
         self.shared.history.add(std::mem::take(&mut self.events));
     }
@@ -321,7 +321,7 @@ impl Client {
                 self.increment("abandoned");
                 return;
             }
-            super::sleep_ms(10 + self.rng.below(40));
+            crate::sleep_ms(10 + self.rng.below(40));
         }
     }
 
