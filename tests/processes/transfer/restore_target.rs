@@ -2,7 +2,10 @@
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::{ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, slot_counts, wait_until};
+use catstore_harness::tmpfs::Tmpfs;
+use catstore_harness::{
+    ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, free_port, heavy_test, slot_counts, wait_until,
+};
 use rustix::process::Signal;
 use std::io::Write as _;
 use std::process::Stdio;
@@ -149,4 +152,28 @@ fn recovered_cluster_has_one_moment_new_versions_and_its_pin() {
     }
     let versions = [&new, &open].map(|cluster| metric(cluster, "catstore_data_version"));
     assert!((versions[0] - versions[1]).abs() % 2f64.powi(40) > 1e4, "two restores continue at {versions:?}");
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn restore_starts_again_on_a_disk_with_room_for_one_copy() {
+    const KEYS: usize = 75_000;
+    let _turn = heavy_test();
+    let lost = Cluster::start();
+    let env = TestEnv::new();
+    let Some(disk) = Tmpfs::mount(env.path("disk"), "size=640m") else { return };
+    let mut redis = Redis::connect(lost.server.port).unwrap();
+    for first in (0..KEYS).step_by(100) {
+        let sets: Vec<String> =
+            (first..first + 100).map(|number| format!("SET key{number} {number:04000}")).collect();
+        redis.pipeline(&sets);
+    }
+    let archive = run(&lost, "backup", 0).stdout;
+
+    let spec = env.node_spec("server", free_port(), &["--await-restore"]);
+    let server = spec.data(&disk.path.join("server")).spawn();
+    let truncated = &archive[..archive.len() - (1 << 20)];
+    assert_ne!(env.run_with_input(&server, &["restore"], truncated).code, 0);
+    env.run_with_input(&server, &["restore", "--yes"], &archive).assert_exit(0);
+    assert_eq!(Redis::connect(server.port).unwrap().query("DBSIZE").unwrap().text(), KEYS.to_string());
 }
