@@ -222,7 +222,7 @@ fn master_manages_many_groups() {
     let total = setting("GROUP_COUNT", 2.0) as u32;
     let env = TestEnv::new();
     let master = env.master();
-    master.change_settings(serde_json::json!({"replicas": REPLICAS}));
+    master.change_settings(&["--replicas", &REPLICAS.to_string()]);
     let mut connection = Connection::open(master.port);
     connection.send(Kind::Call, Method::Announce as u8, 1, &());
     let Announcement { instance_id, .. } =

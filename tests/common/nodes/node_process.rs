@@ -1,7 +1,7 @@
 //! Node processes. A [`NodeSpec`] describes how to start a node, and a [`Node`] is the running process.
 
 use crate::http_client::{self, Reply, Session};
-use crate::test_env::{CapturedPipe, CmdOutput};
+use crate::test_env::{CapturedPipe, CmdOutput, binary, run_command};
 use crate::{WAIT_TIMEOUT, sleep_ms, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::HashMap;
@@ -86,14 +86,6 @@ impl NodeSpec {
 
     pub(crate) fn option(&self, name: &str) -> Option<String> {
         self.args.iter().skip_while(|arg| *arg != name).nth(1).cloned()
-    }
-
-    /// Returns the first admin token in the node's `--token-file`.
-    fn admin_token(&self) -> Option<String> {
-        let path = self.cwd.join(self.option("--token-file")?);
-        let text = std::fs::read_to_string(path).expect("read the token file");
-        let line = text.lines().find_map(|line| line.strip_prefix("admin "))?;
-        line.split_whitespace().next().map(str::to_owned)
     }
 
     /// Builds the command without running it.
@@ -314,31 +306,28 @@ impl Node {
             .unwrap_or_else(|error| panic!("{method} {path} on port {}: {error}\n{}", self.port, self.log()))
     }
 
-    /// Changes settings of the cluster, as `catstore settings` does. `change` is the body of `POST /admin/settings`.
+    /// Runs `catstore settings` with `options` against this node, and asserts that it succeeds.
     #[track_caller]
-    pub fn change_settings(&self, change: serde_json::Value) {
-        let authorization = self.spec.admin_token().map(|token| format!("Bearer {token}"));
-        let mut headers = vec![("Content-Type", "application/json")];
-        headers.extend(authorization.as_deref().map(|value| ("Authorization", value)));
-        let body = change.to_string();
-        // The masters may be electing their leader.
-        let reply = wait_until("the masters answer", || {
-            let reply = self.request("POST", "/admin/settings", &headers, Some(body.as_bytes()));
-            (reply.status != 503).then_some(reply)
-        });
-        reply.assert_status(200);
+    pub fn change_settings(&self, options: &[&str]) {
+        let mut command = Command::new(binary());
+        command.env_clear().env("CATSTORE_CONFIG_DIR", "").current_dir(&self.spec.cwd);
+        command.args(["settings", "--master", &self.address()]).args(options);
+        if let Some(file) = self.spec.option("--token-file") {
+            command.args(["--token-file", &file]);
+        }
+        run_command(command, &[]).assert_exit(0);
     }
 
     /// Turns automatic rebalancing off, so that groups that are added later get no slots.
     #[track_caller]
     pub fn stop_rebalancing(&self) {
-        self.change_settings(serde_json::json!({"rebalance": false}));
+        self.change_settings(&["--rebalance", "off"]);
     }
 
     /// Limits the bandwidth of moves, in bytes per second.
     #[track_caller]
     pub fn set_move_rate(&self, rate: u64) {
-        self.change_settings(serde_json::json!({"move_rate": rate}));
+        self.change_settings(&["--move-rate", &rate.to_string()]);
     }
 
     /// Sends `GET path`.

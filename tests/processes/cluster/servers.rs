@@ -28,7 +28,7 @@ impl Peers {
 
     fn start(&self) -> [Node; 3] {
         let servers = ready(self.ports.map(|port| self.spec(port, &[]).launch()));
-        shorten_dead_after(&servers[0]);
+        servers[0].change_settings(&["--dead-after", "5s"]);
         servers
     }
 
@@ -48,10 +48,6 @@ impl Peers {
 fn ready<const N: usize>(mut servers: [Node; N]) -> [Node; N] {
     servers.iter_mut().for_each(Node::wait_ready);
     servers
-}
-
-fn shorten_dead_after(server: &Node) {
-    server.change_settings(serde_json::json!({"dead_after_ms": 5000}));
 }
 
 fn wipe(server: &mut Node) {
@@ -405,7 +401,7 @@ fn recovery_finds_a_group_that_the_survivor_has_never_heard_of() {
 fn single_server_grows_to_three_and_then_to_two_groups() {
     let peers = Peers::new();
     let mut first = peers.env.node_spec("server", peers.ports[0], &[]).spawn();
-    shorten_dead_after(&first);
+    first.change_settings(&["--dead-after", "5s"]);
     first.put("key", "value");
     let mut others = [1, 2].map(|index| peers.spec(peers.ports[index], &[]).spawn());
     peers.assert_complete(&others);
@@ -491,7 +487,7 @@ fn bad_input_is_rejected() {
 fn workers_that_start_zone_by_zone_end_up_in_groups_that_span_the_zones() {
     let env = TestEnv::new();
     let master = env.master();
-    master.change_settings(serde_json::json!({"replicas": 3}));
+    master.change_settings(&["--replicas", "3"]);
     let start = |zone| [(); 3].map(|()| env.worker_with(&master, &["--zone", zone]));
     let tolerances = || {
         let status = env.status(&master);
