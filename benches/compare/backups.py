@@ -20,17 +20,21 @@ TIMEOUT_SECONDS = 1800
 class RestorableCatstore(Catstore):
     """The backup is a repository that holds all keys in its base."""
 
+    server_count = 1
+
     def __init__(self, directory, backup=None):
-        super().__init__(directory)
+        super().__init__(directory, replicas=self.server_count)
         self.backup = backup
         self.options = "--await-restore" if backup else ""
 
     def start(self):
-        port = self.ports[0]
-        self.spawn([CATSTORE, "server", port, "--data", self.directory / "server", *self.options.split()])
-        self.wait_until("the server is a voter", self._voters)
+        peers = ",".join(map(str, self.ports))
+        for port in self.ports:
+            options = ["--peers", peers, "--data", self.directory / f"server-{port}", *self.options.split()]
+            self.spawn([CATSTORE, "server", port, *options])
+        self.wait_until("all servers are voters", lambda: self._voters() == self.server_count)
         if self.backup:
-            run(CATSTORE, "restore", self.backup, "--master", port, timeout=TIMEOUT_SECONDS)
+            run(CATSTORE, "restore", self.backup, "--master", self.ports[0], timeout=TIMEOUT_SECONDS)
         self.wait_until("it is ready", lambda: self.get("absent") is None)
 
     def back_up(self, path):
@@ -40,6 +44,11 @@ class RestorableCatstore(Catstore):
 
         self.spawn([CATSTORE, "backup", "--follow", path, "--master", self.port])
         self.wait_until("the backup is complete", has_period, TIMEOUT_SECONDS)
+
+
+class RestorableGroup(RestorableCatstore):
+    name = label = "catstore, 3 servers"
+    server_count = 3
 
 
 class RestoredByCopy:

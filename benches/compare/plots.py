@@ -132,7 +132,7 @@ def _scale(results):
         _line(throughput, _by_column(results.case("keys", name)), color=color, label=name)
         cold = results.case("keys", f"{name}, cold")
         _line(throughput, _by_column(cold), color=color, linestyle="--", label=cold.title)
-    _line(memory, _by_column(results.case("keys", "Memory per key"), "memory"), scale=MIB, color=COLORS["catstore"])
+    _line(memory, _by_column(results.case("keys", "Memory"), "memory"), scale=MIB, color=COLORS["catstore"])
     key_counts = {count: EngFormatter(sep="")(count) for count in _by_column(results.case("keys", "Load"))}
     _finish(throughput, "Requests/s by key count", key_counts)
     _finish(memory, "Memory in MiB by key count", key_counts)

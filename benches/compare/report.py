@@ -142,13 +142,19 @@ def _file_table(results):
     return _table(["MiB/s", "catstore", "`cp`", "Ratio"], rows)
 
 
+def _mebibytes(case, server):
+    figure = case.figure(server, "memory")
+    return number(figure.median / MIB) if figure else ""
+
+
 def _footprint_table(results):
-    sizes, restart = results.case("footprint", "Memory per key"), results.case("footprint", "Restart time")
+    sizes = [case for case in results.cases("footprint") if case.cause == "memory"]
+    restart = results.case("footprint", "Restart time")
     rows = [
-        [server, _value(sizes, server, "memory_per_key"), _with_spread(restart, server, "seconds")]
-        for server in sizes.columns
+        [server, *(_mebibytes(size, server) for size in sizes), _with_spread(restart, server, "seconds")]
+        for server in restart.columns
     ]
-    return _table(["Server", "Memory per key (bytes)", "Restart time (s)"], rows)
+    return _table(["Server", *(f"{size.title} (MiB)" for size in sizes), "Restart time (s)"], rows)
 
 
 def _restart_at_scale(results):
@@ -161,7 +167,7 @@ def _losses_of(case):
     if case.failed("catstore") or case.figure("catstore", "behind_after"):
         yield "failures", 0, case.title
     # Only the steady run is long enough for the whole distribution, and has the same rate for all servers.
-    fields = [*LATENCIES, "cpu_us"] if case.section == "steady" else ["rate", "memory_per_key", "seconds", "p99_ms"]
+    fields = [*LATENCIES, "cpu_us"] if case.section == "steady" else ["rate", "memory", "seconds", "p99_ms"]
     for field in fields:
         cause = "latency" if field in LATENCIES else case.cause
         title = f"{case.title}, {LATENCIES[field]}" if field in LATENCIES else case.title
@@ -223,7 +229,7 @@ def _placeholders(results):
         "memory_limit": _size(disk.memory_limit),
         "disk_data": _size(disk.memory_limit * disk.data_to_memory_ratio),
         "file_size": _size(settings("files").file_size),
-        "footprint_keys": f"{settings('footprint').footprint_keys:,}",
+        "footprint_keys": f"{settings('footprint').footprint_keys[0]:,}",
         "worker_cpu_share": f"{settings('groups').worker_cpu_share:.1%}",
         "steady_minutes": f"{settings('steady').steady_seconds / 60:g}",
         "steady_rate": f"{settings('steady').steady_rate:,}",

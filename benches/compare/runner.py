@@ -29,7 +29,7 @@ class Settings:
     memory_limit: int = 256 * MIB
     data_to_memory_ratio: float = 10
     file_size: int = GIB
-    footprint_keys: int = 500_000
+    footprint_keys: tuple = (500_000, 5_000_000)
     steady_seconds: float = 600
     steady_rate: int = 5000
     restore_keys: int = 10_000_000
@@ -47,7 +47,7 @@ QUICK = Settings(
     keys=2000,
     data_to_memory_ratio=0.05,
     file_size=8 * MIB,
-    footprint_keys=5000,
+    footprint_keys=(5000, 10_000),
     steady_seconds=3,
     steady_rate=1000,
     restore_keys=20_000,

@@ -11,7 +11,14 @@ from dataclasses import replace
 from tests.harness import call, encode
 
 from . import driver
-from .backups import ReplicatedCatstore, ReplicatedRedis, RestorableCatstore, RestorableKvrocks, RestorableRedis
+from .backups import (
+    ReplicatedCatstore,
+    ReplicatedRedis,
+    RestorableCatstore,
+    RestorableGroup,
+    RestorableKvrocks,
+    RestorableRedis,
+)
 from .cloud import BalancedCatstore, CloudCatstore, CloudEtcd, CloudRedis, ReadsAmongWrites, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
@@ -245,9 +252,8 @@ def files(runner):
     runner.rounds("get -o", "files", {"catstore": download, "cp": copy})
 
 
-def _footprint(server, empty_bytes, data):
-    memory = server.total(Process.memory_bytes)
-    return {"memory_per_key": (memory - empty_bytes) / data.keys, "memory": memory, "empty_memory": empty_bytes}
+def _memory(server):
+    return {server.name: [{"memory": server.total(Process.memory_bytes)}]}
 
 
 def _restart(server, data, recent_writes):
@@ -257,15 +263,19 @@ def _restart(server, data, recent_writes):
 
 
 def footprint(runner):
-    """Memory per key, and the time to restart after kill -9."""
+    """Memory at two sizes, and the time to restart after kill -9."""
     servers = [runner.start(kind) for kind in (Catstore, Redis8, Kvrocks, Etcd)]
-    data = Dataset(runner.settings.footprint_keys, 100)
+    small, large = (Dataset(keys, 100) for keys in runner.settings.footprint_keys)
     for server in servers:
-        empty_bytes = server.total(Process.memory_bytes)
-        runner.load([server], data)
-        runner.record("Memory per key", "memory", {server.name: [_footprint(server, empty_bytes, data)]})
-    restarts = {server.name: functools.partial(_restart, server, data, data.keys // 20) for server in servers}
+        runner.load([server], small)
+        runner.record(f"Memory with {small.keys:,} keys", "memory", _memory(server))
+    restarts = {server.name: functools.partial(_restart, server, small, small.keys // 20) for server in servers}
     runner.rounds("Restart time", "restart", restarts)
+    # etcd is not meant for this much data.
+    for server in servers[:-1]:
+        server.load(large, first=small.keys)
+        server.settle(timeout=120)
+        runner.record(f"Memory with {large.keys:,} keys", "memory", _memory(server))
 
 
 def _restore(runner, kind, data):
@@ -286,9 +296,9 @@ def _restore(runner, kind, data):
 
 
 def restore(runner):
-    """The time until a new server serves ten million keys from a backup."""
+    """The time until new servers serve ten million keys from a backup."""
     data = Dataset(runner.settings.restore_keys, 100)
-    for kind in RestorableCatstore, RestorableRedis, RestorableKvrocks:
+    for kind in RestorableCatstore, RestorableGroup, RestorableRedis, RestorableKvrocks:
         runner.rounds("Restore time", "restore", {kind.name: lambda: _restore(runner, kind, data)}, count=1)
 
 
@@ -312,7 +322,6 @@ def lost_disk(runner):
 def keys(runner):
     """A single worker with a data set that grows to 30 million keys, with a full and an empty page cache."""
     catstore, loaded = runner.start(Catstore), 0
-    empty_bytes = catstore.total(Process.memory_bytes)
     for count in runner.settings.key_counts:
         data, server, started = Dataset(count, 100), catstore.view(name=str(count)), time.monotonic()
         server.load(data, first=loaded)
@@ -326,7 +335,7 @@ def keys(runner):
         for suffix, before in ("", Catstore.fill_page_cache), (", cold", Catstore.evict_page_cache):
             for name in "GET", "SET":
                 runner.compare(name + suffix, None, get_or_set(name, data, [server]), duration=2, before=before)
-        runner.record("Memory per key", None, {server.name: [_footprint(server, empty_bytes, data)]})
+        runner.record("Memory", None, _memory(server))
     runner.rounds("Restart time", None, {server.name: lambda: _restart(server, data, runner.settings.keys // 4)})
 
 
