@@ -552,14 +552,15 @@ mod tests {
         report.role = Some(RaftRole::Leader);
         report.leader = Some(0);
         report.incarnation = 2;
-        report.peers = 3;
-        for promoted in [Some(0), None] {
+        // The group is meant to have three members: by the servers' --peers, or by the setting `replicas`.
+        for (promoted, peers, replicas) in [(Some(0), 3, 1), (None, 3, 1), (Some(0), 0, 3)] {
+            workers[0].report.as_mut().unwrap().peers = peers;
             let members = vec![MemberView::default()];
             let mut group = GroupView { members, incarnation: 2, promoted, ..GroupView::default() };
             // In the second case, the group has never had three servers.
             for (removed, state) in [(vec![1, 2], GroupState::Degraded), (vec![1], GroupState::Healthy)] {
                 group.removed = removed;
-                let status = group_status(&group, &SlotSet::all(), None, 1, &workers);
+                let status = group_status(&group, &SlotSet::all(), None, replicas, &workers);
                 assert_eq!(status.state, state, "{}", status.fault_tolerance);
             }
         }

@@ -853,6 +853,19 @@ mod tests {
     }
 
     #[test]
+    fn segment_is_retired_without_a_scan_unless_a_row_or_the_log_needs_it() {
+        let (_, generations) = SimDisk::new(2, ConfState::default(), &WriteBatch::default()).open();
+        let values = generations.live().value_log().clone();
+        let first = values.files.lock().first_unchecked_segment;
+        values.mark_file_referenced(first + 1);
+        values.retire_unreferenced(first + 3);
+        let retired = std::mem::take(&mut values.files.lock().retired);
+        assert_eq!(Vec::from_iter(retired), [first, first + 2]);
+        values.retire_unreferenced(first + 3);
+        assert!(values.files.lock().retired.is_empty(), "a segment was retired twice");
+    }
+
+    #[test]
     fn pinned_file_is_retired_once_and_closed_when_it_is_deleted() {
         let (_, generations) = SimDisk::new(2, ConfState::default(), &WriteBatch::default()).open();
         let values = generations.live().value_log().clone();

@@ -331,6 +331,14 @@ mod tests {
     }
 
     #[test]
+    fn input_between_requests_is_counted() {
+        let padding = "  \n*0\r\n\r\n*-1\r\n";
+        let mut parser = Parser::new(format!("{padding}*1\r\n$4\r\nPING\r\n").as_bytes().into());
+        assert!(parser.next(false, &mut Arguments::new()).unwrap());
+        assert_eq!(parser.skipped_bytes, padding.len());
+    }
+
+    #[test]
     fn anonymous_clients_have_stricter_limits() {
         for (bytes, error) in [
             (&b"*11\r\n"[..], "unauthenticated multibulk length"),

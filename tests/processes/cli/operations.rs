@@ -165,6 +165,19 @@ fn demo_prints_short_commands_and_no_internals() {
 }
 
 #[test]
+#[ignore = "make test-all"]
+fn demo_prints_the_log_of_a_server_that_does_not_start() {
+    let _ports = crate::DEMO_PORTS.lock();
+    let env = TestEnv::new();
+    let mut command = env.command("prlimit");
+    command.args(["--nofile=14", binary(), "demo", "--exit"]);
+    let output = run_command(command, &[]);
+    assert_ne!(output.code, 0);
+    assert!(output.stderr.contains("a server exited during startup"), "{output:?}");
+    assert!(output.stderr.contains("Too many open files"), "{output:?}");
+}
+
+#[test]
 fn settings_outlast_a_restart() {
     let env = TestEnv::new();
     let mut server = env.server(&[]);

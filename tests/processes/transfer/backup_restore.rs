@@ -6,10 +6,12 @@ use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::keys_with_prefix;
 use catstore_harness::{
-    ChildGuard, Cluster, Fleet, Node, Rng, Session, TestEnv, binary, fill, run_command, slot_counts,
-    wait_until,
+    ChildGuard, Cluster, Fleet, Node, Rng, Session, TestEnv, binary, fill, run_command, sleep_ms,
+    slot_counts, wait_until,
 };
 use serde_json::json;
+use std::io::Read as _;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The number of preloaded keys, which do not change during the backup.
@@ -351,4 +353,26 @@ fn compressed_archive_is_an_ordinary_one_that_names_its_cluster() {
         let stderr = restore(damaged).assert_exit(5).stderr;
         assert!(stderr.contains("the archive is corrupt") && stderr.contains("truncated"), "{stderr}");
     }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn backup_keeps_its_snapshot_while_its_reader_stalls() {
+    let source = Cluster::start();
+    fill(&source.server, 50, 8000);
+    let mut command = source.env.command(binary());
+    // Without temporary space, the backup writes to the pipe while it reads the snapshot.
+    command.args(["backup", "--master", &source.server.address()]).env("TMPDIR", "/nonexistent");
+    let ChildGuard(backup) = &mut ChildGuard(command.stdout(Stdio::piped()).spawn().unwrap());
+    let mut output = backup.stdout.take().unwrap();
+    let mut archive = vec![0; 1 << 20];
+    output.read_exact(&mut archive).unwrap();
+    // A node releases a snapshot that nobody has read for a minute.
+    sleep_ms(75_000);
+    output.read_to_end(&mut archive).unwrap();
+    assert!(backup.wait().unwrap().success());
+
+    let target = Cluster::start();
+    target.env.run_with_input(&target.server, &["restore"], &archive).assert_exit(0);
+    assert_eq!(Redis::connect(target.server.port).unwrap().query("DBSIZE").unwrap(), Value::Integer(5000));
 }

@@ -4,7 +4,8 @@ use catstore_harness::background::Background;
 use catstore_harness::redis_client::Redis;
 use catstore_harness::tmpfs::Tmpfs;
 use catstore_harness::{
-    ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, free_port, heavy_test, slot_counts, wait_until,
+    ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, fill, free_port, heavy_test, sleep_ms,
+    slot_counts, wait_until,
 };
 use rustix::process::Signal;
 use std::io::Write as _;
@@ -176,4 +177,29 @@ fn restore_starts_again_on_a_disk_with_room_for_one_copy() {
     assert_ne!(env.run_with_input(&server, &["restore"], truncated).code, 0);
     env.run_with_input(&server, &["restore", "--yes"], &archive).assert_exit(0);
     assert_eq!(Redis::connect(server.port).unwrap().query("DBSIZE").unwrap().text(), KEYS.to_string());
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn restore_outlasts_a_slow_restart_of_its_server() {
+    let lost = Cluster::start();
+    fill(&lost.server, 20, 1000);
+    let archive = run(&lost, "backup", 0).stdout;
+
+    let mut new = Cluster::start_with(&["--await-restore"]);
+    let mut command = new.env.command(binary());
+    command.args(["restore", "--master", &new.server.address()]);
+    let ChildGuard(restore) = &mut ChildGuard(command.stdin(Stdio::piped()).spawn().unwrap());
+    let mut input = restore.stdin.take().unwrap();
+    let (start, end) = archive.split_at(archive.len() - 32_768);
+    input.write_all(start).unwrap();
+    wait_until("some keys are restored", || (metric(&new, "catstore_keys") > 0.0).then_some(()));
+    new.server.kill();
+    input.write_all(end).unwrap();
+    drop(input);
+    // Other commands give up after 30 seconds.
+    sleep_ms(35_000);
+    new.server.restart();
+    assert_eq!(wait_until("the restore has ended", || restore.try_wait().unwrap()).code(), Some(0));
+    assert_eq!(ask(&new, "DBSIZE"), "2000");
 }
