@@ -473,15 +473,23 @@ fn get_if_string(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     if entry.is_other_than_string() { Ok(Reply::Nil) } else { txn.value_reply(entry) }
 }
 
+/// Looks up a string for a command that returns it, but may also write. That counts as a hit or a miss, as in Redis.
+fn lookup_to_return<'k>(txn: &mut Txn<'_>, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
+    txn.count_hits(true);
+    let entry = txn.lookup_string(key);
+    txn.count_hits(false);
+    entry
+}
+
 fn get_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
-    let entry = txn.lookup_string(key)?;
+    let entry = lookup_to_return(txn, key)?;
     let reply = txn.value_reply(entry.clone())?;
     txn.delete(&entry, Change::Delete)?;
     Ok(reply)
 }
 
 fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: &Result<Ttl, CommandError>) -> Result<Reply, Failure> {
-    let entry = txn.lookup_string(key)?;
+    let entry = lookup_to_return(txn, key)?;
     if !entry.exists() {
         return Ok(Reply::Nil);
     }
@@ -526,8 +534,13 @@ fn byte_range(start: i64, end: i64, length: u64) -> Range<u64> {
 }
 
 fn set(txn: &mut Txn<'_>, set: &Set) -> Result<Reply, Failure> {
-    let reads_value = set.get || set.if_value.is_some();
-    let entry = if reads_value { txn.lookup_string(&set.key)? } else { txn.lookup(&set.key)? };
+    let entry = if set.get {
+        lookup_to_return(txn, &set.key)?
+    } else if set.if_value.is_some() {
+        txn.lookup_string(&set.key)?
+    } else {
+        txn.lookup(&set.key)?
+    };
     let previous = set.get.then(|| txn.value_reply(entry.clone())).transpose()?;
     let allowed = entry.satisfies(set.condition)
         && set.if_value.as_ref().map_or(Ok(true), |condition| condition.holds(txn, &entry))?;

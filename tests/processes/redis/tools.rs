@@ -11,13 +11,14 @@ fn statistics_count_what_was_sent() {
         let mut redis = Redis::connect(node.port).unwrap();
         redis.pipeline(&["GET a", "CONFIG RESETSTAT"]);
         redis.pipeline(&["SET a 1", "GET a", "GET b", "GET", "MGET a b c", "LPUSH a x"]);
+        redis.pipeline(&["GETEX a EX 100", "GETSET a 2", "GETDEL a", "GETDEL a"]);
         let info = redis.query("INFO ALL").unwrap().text();
         for (start, end) in [
             ("cmdstat_get:calls=2,", "rejected_calls=1,failed_calls=0"),
             ("cmdstat_lpush:calls=1,", "rejected_calls=0,failed_calls=1"),
             ("errorstat_WRONGTYPE", ":count=1"),
-            ("keyspace_hits", ":2"),
-            ("keyspace_misses", ":3"),
+            ("keyspace_hits", ":5"),
+            ("keyspace_misses", ":4"),
         ] {
             assert!(
                 info.lines().any(|line| line.starts_with(start) && line.ends_with(end)),
