@@ -68,7 +68,7 @@ pub(super) fn is_unavailable(error: &Error) -> bool {
 
 /// Maps an error code to a process exit code. The exit codes are a stable interface; `man catstore` lists
 /// them.
-fn exit_code(code: ErrorCode) -> u8 {
+pub(super) fn exit_code(code: ErrorCode) -> u8 {
     match code {
         ErrorCode::NotFound | ErrorCode::ConditionFailed => 1,
         ErrorCode::BadRequest

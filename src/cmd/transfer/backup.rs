@@ -3,6 +3,7 @@
 
 use super::destination::family;
 use crate::access::Databases;
+use crate::cmd::exit;
 use crate::cmd::keys::get;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
 use crate::cmd::terminal::{output, progress, signals};
@@ -25,6 +26,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const MIN_KEEP: Duration = Duration::from_secs(5);
+/// How long an archiver may take to stop. systemd and Kubernetes kill it after 30 seconds.
+const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a failing archiver looks for a cluster that has replaced its own.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -111,6 +114,7 @@ impl Args {
         // The repository holds every key.
         rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
         let stop = signals::shutdown_flag()?;
+        exit_if_stopping_hangs(stop.clone())?;
         // It waits for the cluster itself, because a supervisor that restarts it would wait longer each time,
         // up to minutes.
         progress::wait_for_cluster(|| match self.archive(repository, &stop) {
@@ -136,6 +140,22 @@ impl Args {
             },
         })
     }
+}
+
+/// Ends the process [`STOP_TIMEOUT`] after `stop` is set. The archiver stores the last writes before it stops, and would wait a
+/// minute for a cluster that does not respond. Like a kill, this loses nothing: the replicas keep their logs for the next
+/// archiver.
+fn exit_if_stopping_hangs(stop: Arc<AtomicBool>) -> Result<()> {
+    let watch = move || {
+        while !stop.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_secs(1));
+        }
+        std::thread::sleep(STOP_TIMEOUT);
+        output::eprint_line("catstore: stopping without the last writes; the next archiver will store them");
+        std::process::exit(exit::exit_code(ErrorCode::DeadlineExceeded).into());
+    };
+    let spawned = std::thread::Builder::new().name("stop".to_owned()).spawn(watch);
+    spawned.map(drop).map_err(|error| Error::new(ErrorCode::Io, "cannot start a thread").cause(error))
 }
 
 /// Requires a unit, because `7` would delete all but seven seconds.

@@ -184,3 +184,21 @@ fn archivers_on_several_machines_take_over_from_each_other() {
     };
     assert!(elsewhere.follow(&address, &[]).assert_exit(2).contains("lacks that history"));
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn archiver_stops_although_its_cluster_does_not_respond() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let mut archiver = repository.follow(&cluster.server.address(), &[]);
+    archiver.wait_for(&["a chain starts"]);
+    cluster.server.put("key", "value");
+    cluster.server.signal(Signal::STOP);
+    archiver.signal(Signal::TERM);
+    assert!(archiver.assert_exit(3).contains("the next archiver will store them"));
+
+    cluster.server.signal(Signal::CONT);
+    let _next = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    assert_eq!(repository.periods().len(), 1);
+}
