@@ -48,21 +48,31 @@ impl Args {
     /// Right after a promotion, the repository does not show it yet, and the list would suggest that nothing was lost.
     fn wait_for_archiver(&self, objects: &Objects, client: &Client) {
         let now = wall_clock_ms();
-        let slots = SlotSet::all();
-        let report = |line: &str| output::eprint_line(line);
-        let branch = self.branch.or_else(|| archiver::session_of(client).ok().flatten());
-        // The list itself reports a damaged repository.
-        let Ok(catalog) = recent::read_catalog(objects, branch, Some(client), Some(now), &slots, report)
-        else {
+        let current_branch = || self.branch.or_else(|| archiver::session_of(client).ok().flatten());
+        let branch = current_branch();
+        if !stays_behind(objects, client, branch, now) {
             return;
-        };
-        if catalog.periods(&slots).last().is_some_and(|period| *period.end() < now) {
+        }
+        // An archiver that has started meanwhile writes in a session of its own.
+        let new_branch = current_branch();
+        if new_branch == branch || stays_behind(objects, client, new_branch, now) {
             output::eprint_line(
                 "warning: the archiver has not caught up, so a recent promotion or reset may be missing below; \
                  repeat this command when it has",
             );
         }
     }
+}
+
+/// Waits a while for `branch` to reach the time `now`, in Unix milliseconds. Returns whether it has not.
+fn stays_behind(objects: &Objects, client: &Client, branch: Option<u32>, now: u64) -> bool {
+    let slots = SlotSet::all();
+    let report = |line: &str| output::eprint_line(line);
+    // The list itself reports a damaged repository.
+    let Ok(catalog) = recent::read_catalog(objects, branch, Some(client), Some(now), &slots, report) else {
+        return false;
+    };
+    catalog.periods(&slots).last().is_some_and(|period| *period.end() < now)
 }
 
 /// Prints `branch`, or all branches. Fails afterwards if objects are missing or damaged.

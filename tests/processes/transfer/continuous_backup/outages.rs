@@ -1,8 +1,8 @@
 //! The repository fails, or is damaged.
 
 use super::{CREDENTIALS, Repository, format, now};
-use catstore_harness::background::PATIENCE;
-use catstore_harness::{Cluster, Fleet, list_files, run_command, sleep_ms, wait_until, wait_up_to};
+use catstore_harness::background::{Background, PATIENCE};
+use catstore_harness::{Cluster, Fleet, binary, list_files, run_command, sleep_ms, wait_until, wait_up_to};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::fs;
@@ -201,4 +201,23 @@ fn archiver_stops_although_its_cluster_does_not_respond() {
     let _next = repository.follow(&cluster.server.address(), &[]);
     repository.catch_up();
     assert_eq!(repository.periods().len(), 1);
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn list_notices_an_archiver_that_starts_while_it_waits() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    drop(archiver);
+
+    let mut command = cluster.env.command(binary());
+    command.args(["restore", "list", "--master", &cluster.server.address()]);
+    let mut list = Background::start(command);
+    list.wait_for(&["waiting"]);
+    let _next = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    let output = list.assert_exit(0);
+    assert!(!output.contains("has not caught up"), "{output}");
 }
