@@ -12,8 +12,7 @@ impl Client {
     /// Returns a client whose keys and prefixes are those of the Redis database `number`. A new client uses
     /// the database of its token, or else database 0. The number is that in the cluster; see [`Client::find_database`].
     ///
-    /// The two clients share their connections and the topology, and no request is sent. Administrative methods,
-    /// such as [`Client::clear_group`], still apply to all databases.
+    /// The two clients share their connections and the topology, and no request is sent.
     ///
     /// Each of the databases 1 to 254 lives in one slot, so a [batch](Client::batch) there needs no hash tag.
     ///

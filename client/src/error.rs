@@ -2,9 +2,9 @@
 //!
 //! Every [`Error`] has an [`ErrorCode`], a stable identifier that programs can match on, and a
 //! human-readable message. [`ErrorCode::retry_advice`] tells a caller whether it is safe and useful to try again.
-//!
-//! This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/http`, to
-//! Redis error prefixes in `server/resp`, and to process exit codes in `cmd/exit.rs`.
+
+// This module is independent of any protocol. Codes are mapped to HTTP statuses in `server/http`, to
+// Redis error prefixes in `server/resp`, and to process exit codes in `cmd/exit.rs`.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -271,6 +271,7 @@ impl ErrorCode {
     }
 
     /// Returns `true` if the request was sent to the wrong node, so the sender should refresh its routes.
+    #[doc(hidden)]
     pub fn is_misdirected(self) -> bool {
         use ErrorCode::{Moved, NotLeader, StaleMaster, WrongCluster};
         matches!(self, Moved | NotLeader | StaleMaster | WrongCluster)
@@ -282,6 +283,7 @@ impl ErrorCode {
     }
 
     /// Returns `true` if the node itself has failed, because of its disk or a bug.
+    #[doc(hidden)]
     pub fn is_node_failure(self) -> bool {
         matches!(
             self,
@@ -290,6 +292,7 @@ impl ErrorCode {
     }
 
     /// Returns `true` if a node cannot use the data directory that it was given.
+    #[doc(hidden)]
     pub fn is_data_dir_rejected(self) -> bool {
         matches!(self, ErrorCode::IncompatibleDataDir | ErrorCode::DataDirInUse | ErrorCode::ClusterMismatch)
     }
@@ -384,6 +387,7 @@ impl Error {
 
     /// Creates the error for an operation of several steps, of which one has failed with `cause`. `progress` says what
     /// the other steps have done.
+    #[doc(hidden)]
     pub fn partially_applied(progress: &str, cause: &Error) -> Error {
         // The outcome of `cause` is left out, because it holds only for the step that failed.
         let detail = format!("partially applied: {progress} ({})", cause.detail());

@@ -15,13 +15,16 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
+//! Given the URL `redis://default:TOKEN@HOST:PORT` of a database, connect to `HOST:PORT`, and pass the token to the
+//! [`builder`](Client::builder). The client then works in that database.
+//!
 //! Keys and values are arbitrary bytes. The client is blocking, can be shared between threads, and handles
 //! routing, failover and retries.
 //!
 //! | Task | Method |
 //! |---|---|
 //! | Authenticate, enable TLS or set a timeout | [`builder`](Client::builder) |
-//! | Use a Redis database other than 0 | [`database`](Client::database) |
+//! | Use another database | [`find_database`](Client::find_database), and then [`database`](Client::database) |
 //! | Set a TTL, a content type or a precondition | [`put_with`](Client::put_with) |
 //! | Update a value without losing concurrent writes | [`compare_and_swap`](Client::compare_and_swap) |
 //! | Write several keys atomically | [`batch`](Client::batch) |
@@ -264,6 +267,10 @@ impl ClientBuilder {
         if let Some(file) = ca_file {
             client.agent = http::build_agent(Some(&CaBundle::open(&file)?));
             nodes = nodes.replace("https://", "");
+        }
+        if nodes.starts_with("redis://") || nodes.starts_with("rediss://") {
+            return Err(Error::new(ErrorCode::Usage, "the address is a Redis URL")
+                .hint("give its host and port as the address, and its password as the token"));
         }
         client.seeds = nodes.split(',').map(parse_address).collect::<Result<_>>()?;
         let is_valid =

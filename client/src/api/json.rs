@@ -76,7 +76,7 @@ impl AsRef<[u8]> for JsonBytes {
     }
 }
 
-/// An entry in a [`ListPage`].
+/// A key in a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedKey {
     /// The key.
