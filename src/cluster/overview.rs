@@ -399,7 +399,7 @@ impl Assessment<'_> {
             let remedy = format!("{} is running, so correct what keeps it out", running.label());
             return (remedy, "only if that is impossible, stop it, and then");
         }
-        let if_lost = "if that is lost for good, and they are not just cut off";
+        let if_lost = "if their data is lost for good, and they are not just cut off";
         if empty.is_empty() {
             ("start its other members with their current data".to_owned(), if_lost)
         } else if others.is_empty() {

@@ -123,7 +123,7 @@ fn check_availability(status: &MasterStatus) -> Result<()> {
     } else if owners.iter().any(|group| group.state == GroupState::Unknown) {
         "the state of the workers is unknown, because the master has just started or is cut off".to_owned()
     } else if let [group] = unavailable.as_slice() {
-        format!("group {} is unavailable ({})", group.group, group.fault_tolerance)
+        format!("group {} is unavailable: {}", group.group, group.fault_tolerance)
     } else {
         let ids: Vec<String> = unavailable.iter().map(|group| group.group.to_string()).collect();
         format!("groups {} are unavailable", ids.join(", "))
@@ -659,7 +659,7 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
             .find(|server| server.entry.address == status.address && !has_advice && !status.warming_up)
         {
             out += &format!(
-                "  if it is lost for good: catstore promote {} --accept-data-loss\n",
+                "  if that majority is lost for good, and is not just cut off: catstore promote {} --accept-data-loss\n",
                 survivor.argument()
             );
         }
