@@ -1,17 +1,20 @@
 //! Checks that the current build restores the backups and opens the data directories of every format that it supports.
 //!
-//! Each `tests/golden/format-N.tar.gz` holds a backup, and the directories of a master and a worker with the
-//! same keys. The keys under `flushed:` are in LevelDB tables. Those under `logged:` are only in the Raft log, because
-//! the worker was killed.
+//! Each `tests/golden/format-N.tar.gz` holds an archive, a repository, and the directories of a master and a worker with
+//! the same keys. The keys under `flushed:` are in LevelDB tables, and in the repository's base. Those under `logged:`
+//! are only in the repository's segments and in the Raft log, because the worker was killed.
 //!
 //! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
 //! set, that binary is used to write the data. Never replace the archive of a format that has been released.
 
 use catstore::internals::node::bootstrap::read_topology;
 use catstore::internals::version::NEWEST_VERSION;
+use catstore_harness::background::Background;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::{Node, NodeSpec, Reply, Rng, TestEnv, binary, free_port, list_files, run_command};
+use rustix::process::Signal;
 use std::path::Path;
+use std::process::Command;
 
 const ADMIN_TOKEN: &str = "golden0admin0token0000000000000000";
 /// Request IDs are stored under a hash of the token that sent them.
@@ -39,14 +42,25 @@ const WRITES: &[&str] = &[
     "XGROUP CREATE @stream workers 0",
     "XREADGROUP GROUP workers ann COUNT 2 STREAMS @stream >",
     "XACK @stream workers 1-1",
+    "HSET @fields short 1 long 2",
+    "HEXPIRE @fields 3000000000 FIELDS 1 short",
     "SELECT 5",
     "SET @string fifth",
+    "SELECT 6",
+    "RPUSH @gone a",
+    "FLUSHDB",
     "SELECT 0",
 ];
 
-/// Creates a hash and a set that are too large to be packed into their headers.
-const SCRIPT: &str =
-    "for n = 1, 130 do redis.call('HSET', KEYS[1], n, n * n) redis.call('SADD', KEYS[2], n) end";
+/// Creates a hash, a set, a sorted set and a list that are too large to be packed into their headers.
+const SCRIPT: &str = "for n = 1, 130 do
+    redis.call('HSET', KEYS[1], n, n * n)
+    redis.call('SADD', KEYS[2], n)
+    redis.call('ZADD', KEYS[3], n, string.rep('m', 100) .. n)
+    redis.call('RPUSH', KEYS[4], string.rep('e', 100) .. n)
+end";
+
+const LIBRARY: &str = "#!lua name=golden\nredis.register_function('greet', function() return 'meow' end)";
 
 /// Commands and their expected replies. The last few modify the keys that [`WRITES`] created.
 const CHECKS: &[(&str, &str)] = &[
@@ -70,11 +84,17 @@ const CHECKS: &[(&str, &str)] = &[
     ("HMGET @{large}hash 1 130", "[1 16900]"),
     ("SCARD @{large}set", "130"),
     ("SMISMEMBER @{large}set 130 131", "[1 0]"),
+    ("ZCOUNT @{large}zset 2 129", "128"),
+    ("LLEN @{large}list", "130"),
+    ("HPERSIST @fields FIELDS 2 short long", "[1 -1]"),
+    ("FCALL greet 0", "meow"),
+    ("SELECT 6", "OK"),
+    ("DBSIZE", "0"),
     ("SELECT 5", "OK"),
     ("GET @string", "fifth"),
     ("DBSIZE", "2"),
     ("SELECT 0", "OK"),
-    ("DBSIZE", "30"),
+    ("DBSIZE", "36"),
     ("XREADGROUP GROUP workers bob STREAMS @stream >", "[[@stream [[3-0 [h x]]]]]"),
     ("RPUSH @list d", "4"),
     ("APPEND @blocks !", "70011"),
@@ -104,13 +124,18 @@ fn start(env: &TestEnv, program: &str) -> [Node; 2] {
     [spawn("master", master_port, &[]), spawn("worker", free_port(), &["--master", &master_port.to_string()])]
 }
 
-/// Runs a program in the root directory of `env`, with environment variables that point `catstore` at `node`.
-#[track_caller]
-fn run(env: &TestEnv, node: Option<&Node>, program: &str, args: &[&str]) {
+/// Prepares a program in the root directory of `env`, with environment variables that point `catstore` at `node`.
+fn command(env: &TestEnv, node: Option<&Node>, program: &str, args: &[&str]) -> Command {
     let mut command = env.command(program);
     command.args(args).current_dir(env.path("")).env("CATSTORE_TOKEN_FILE", env.path("tokens"));
     command.envs(node.map(|node| ("CATSTORE_MASTER", node.address())));
-    run_command(command, &[]).assert_exit(0);
+    command
+}
+
+/// Runs such a [`command`], and returns its output.
+#[track_caller]
+fn run(env: &TestEnv, node: Option<&Node>, program: &str, args: &[&str]) -> String {
+    run_command(command(env, node, program, args), &[]).assert_exit(0).text()
 }
 
 fn http(node: &Node, method: &str, path: &str, headers: &[(&str, &str)], body: Option<&[u8]>) -> Reply {
@@ -147,8 +172,10 @@ fn write_keys(node: &Node, prefix: &str) {
     for command in WRITES {
         show(&redis.query(&command.replace('@', prefix)).unwrap());
     }
-    let [hash, set] = ["hash", "set"].map(|name| format!("{prefix}{{large}}{name}"));
-    show(&redis.call(&["EVAL", SCRIPT, "2", &hash, &set]));
+    let [hash, set, zset, list] =
+        ["hash", "set", "zset", "list"].map(|name| format!("{prefix}{{large}}{name}"));
+    show(&redis.call(&["EVAL", SCRIPT, "4", &hash, &set, &zset, &list]));
+    show(&redis.call(&["FUNCTION", "LOAD", "REPLACE", LIBRARY]));
     let value = large_value();
     let headers = [("Content-Type", "image/png")];
     http(node, "PUT", &format!("/kv/{prefix}%7Blarge%7Dold"), &headers, Some(&value)).assert_status(201);
@@ -177,37 +204,65 @@ fn check_keys(node: &Node, prefix: &str) {
     assert_eq!(get("once").body, b"paid");
 }
 
+/// Checks the database `shop`, whose `url` was printed when it was created.
+fn check_database(worker: &Node, url: &str) {
+    let token = url.split([':', '@']).nth(2).unwrap();
+    let mut redis = Redis::connect(worker.port).unwrap();
+    assert_eq!(redis.call(&["AUTH", token]), Value::ok());
+    assert_eq!(show(&redis.query("CONFIG GET maxmemory").unwrap()), "[maxmemory 1073741824]");
+    assert_eq!(show(&redis.query("CONFIG GET maxmemory-policy").unwrap()), "[maxmemory-policy allkeys-lru]");
+}
+
 fn create_archive(archive: &str) {
     let env = TestEnv::new();
     let program = std::env::var("CATSTORE_PREVIOUS_BIN").unwrap_or(binary().into());
     let mut nodes = start(&env, &program);
     write_keys(&nodes[1], PREFIXES[0]);
+    let url = run(
+        &env,
+        Some(&nodes[0]),
+        &program,
+        &["database", "create", "shop", "--max-size", "1GiB", "--evict"],
+    );
+    std::fs::write(env.path("url"), url).unwrap();
     // A clean shutdown flushes the state.
     nodes.iter_mut().rev().for_each(Node::stop);
     nodes.iter_mut().for_each(Node::restart);
+
+    let follow = command(&env, Some(&nodes[0]), &program, &["backup", "--follow", "repository"]);
+    let mut archiver = Background::start(follow);
+    archiver.wait_for(&["a chain starts"]);
     write_keys(&nodes[1], PREFIXES[1]);
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0);
     run(&env, Some(&nodes[0]), &program, &["backup", "backup.tar"]);
     nodes.iter_mut().for_each(Node::kill);
-    run(&env, None, "tar", &["-czf", archive, "--owner=0", "--group=0", "master", "worker", "backup.tar"]);
+    let contents = ["master", "worker", "backup.tar", "repository", "url"];
+    run(&env, None, "tar", &[&["-czf", archive, "--owner=0", "--group=0"], &contents[..]].concat());
 }
 
 fn check_archive(archive: &str) {
     println!("checking {archive}; if it fails, see \"Changing a format\" in CONTRIBUTING.md");
     let env = TestEnv::new();
     run(&env, None, "tar", &["-xzf", archive]);
+    let url = std::fs::read_to_string(env.path("url")).unwrap();
     if env.path("worker").exists() {
         let [master, worker] = start(&env, binary());
         for prefix in PREFIXES {
             check_keys(&worker, prefix);
             create_once(&worker, prefix);
         }
+        check_database(&worker, &url);
         run(&env, Some(&master), binary(), &["verify"]);
     }
 
-    let empty = TestEnv::new();
-    let [master, worker] = start(&empty, binary());
-    run(&empty, Some(&master), binary(), &["restore", env.path("backup.tar").to_str().unwrap()]);
-    PREFIXES.iter().for_each(|prefix| check_keys(&worker, prefix));
+    for backup in ["backup.tar", "repository"] {
+        let empty = TestEnv::new();
+        let [master, worker] = start(&empty, binary());
+        run(&empty, Some(&master), binary(), &["restore", env.path(backup).to_str().unwrap()]);
+        PREFIXES.iter().for_each(|prefix| check_keys(&worker, prefix));
+        check_database(&worker, &url);
+    }
 }
 
 #[test]
