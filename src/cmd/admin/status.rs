@@ -659,7 +659,8 @@ fn master_half_notes(status: &MasterStatus, servers: &[&WorkerStatus]) -> String
             .find(|server| server.entry.address == status.address && !has_advice && !status.warming_up)
         {
             out += &format!(
-                "  if that majority is lost for good, and is not just cut off: catstore promote {} --accept-data-loss\n",
+                "  if that majority is lost for good, and is not just cut off: \
+                 catstore promote {} --accept-data-loss\n",
                 survivor.argument()
             );
         }

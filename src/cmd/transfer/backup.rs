@@ -142,9 +142,9 @@ impl Args {
     }
 }
 
-/// Ends the process [`STOP_TIMEOUT`] after `stop` is set. The archiver stores the last writes before it stops, and would wait a
-/// minute for a cluster that does not respond. Like a kill, this loses nothing: the replicas keep their logs for the next
-/// archiver.
+/// Ends the process [`STOP_TIMEOUT`] after `stop` is set. The archiver stores the last writes before it
+/// stops, and would wait a minute for a cluster that does not respond. Like a kill, this loses nothing: the
+/// replicas keep their logs for the next archiver.
 fn exit_if_stopping_hangs(stop: Arc<AtomicBool>) -> Result<()> {
     let watch = move || {
         while !stop.load(Ordering::Relaxed) {

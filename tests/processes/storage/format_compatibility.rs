@@ -1,8 +1,9 @@
 //! Checks that the current build restores the backups and opens the data directories of every format that it supports.
 //!
-//! Each `tests/golden/format-N.tar.gz` holds an archive, a repository, and the directories of a master and a worker with
-//! the same keys. The keys under `flushed:` are in LevelDB tables, and in the repository's base. Those under `logged:`
-//! are only in the repository's segments and in the Raft log, because the worker was killed.
+//! Each `tests/golden/format-N.tar.gz` holds an archive, a repository, and the directories of a master and a
+//! worker with the same keys. The keys under `flushed:` are in LevelDB tables, and in the repository's base.
+//! Those under `logged:` are only in the repository's segments and in the Raft log, because the worker was
+//! killed.
 //!
 //! `UPDATE_GOLDEN=1` creates the archive for the current format if it does not exist. If `CATSTORE_PREVIOUS_BIN` is
 //! set, that binary is used to write the data. Never replace the archive of a format that has been released.
