@@ -4,6 +4,7 @@
     programs/         their sources
     deployment.py     the servers and the load balancers, set up as in docs/production.md
     operations.py     the operator
+    pauses.py         prints the evidence of a pause that is too long
     balancer.py       checks that the load balancer prefers the leader
     full_queue.py     checks that a queue survives its size limit
     mistakes.py       a flush and a deletion by mistake, and their undo
@@ -25,13 +26,11 @@ import time
 
 from tests.harness.network import Site, isolate
 
-from . import balancer, full_queue, mistakes, on_redis
+from . import balancer, full_queue, mistakes, on_redis, pauses
 from .applications import APPLICATIONS, Application, finish_jobs
 from .deployment import Deployment
 from .operations import Operator
 
-# How long one failure may pause an application, in seconds, beyond the delays of its library.
-MAX_PAUSE = 15
 ERROR_REPLY = re.compile("LOADING|outcome unknown|TRYAGAIN|WRONGPASS|NOAUTH|NOPERM|CROSSSLOT|ResponseError")
 
 
@@ -78,7 +77,7 @@ def find_problems(application, operator):
         if ERROR_REPLY.search(event.detail) or not operator.step_at(event.time).breaks_connections:
             yield f"{name}: a process has exited at {operator.clock(event.time)}: {event.detail[-300:]}"
     start, end = application.longest_pause()
-    if end - start > MAX_PAUSE + application.spec.own_delay:
+    if end - start > pauses.MAX_PAUSE + application.spec.own_delay:
         yield f"{name}: paused for {end - start:.1f} s from {operator.clock(start)}"
         for event in application.events("error") + application.events("exit"):
             if start <= event.time <= end + 1:
@@ -100,6 +99,7 @@ def main():
         full_queue.check(deployment)
 
         operator = Operator(deployment, applications, random.Random(seed))
+        pauses.watch(deployment, applications, operator.clock)
         if steps := os.environ.get("STEPS"):
             for step in steps.split():
                 operator.take(step)

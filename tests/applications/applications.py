@@ -97,7 +97,7 @@ class Application:
     """The processes of an application. One that exits is started again, as a service manager would."""
 
     def __init__(self, spec, machine, env, events_file=None):
-        self.spec, self.directory = spec, machine.home / spec.name
+        self.spec, self.machine, self.directory = spec, machine, machine.home / spec.name
         shutil.copytree(PROGRAMS, self.directory)
         self.events_file = events_file or self.directory / "events"
         self.events_file.touch()
@@ -151,6 +151,10 @@ class Application:
     def repeated_jobs(self):
         ran = self.details("ran")
         return len(ran) - len(set(ran))
+
+    def last_progress(self):
+        """Returns the time since which some kind of progress has been missing."""
+        return min(self.events(kind)[-1].time for kind in self.spec.progress)
 
     def longest_pause(self):
         """Returns the start and the end of the longest time without some kind of progress."""
