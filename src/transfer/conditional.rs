@@ -273,7 +273,7 @@ impl<'a> Writer<'a> {
             load.extend_from_slice(&write.load);
         }
         encode(&LoadStep::TagUndo(self.tag), &mut load);
-        let result = self.loader.client.load(Some(&first.key), &load, None).map(drop);
+        let result = loader::await_space(|| self.loader.client.load(Some(&first.key), &load, None));
         if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
             self.loader.client.cluster()?;
         }

@@ -15,7 +15,8 @@ mod window;
 use self::window::{Delivery, Window};
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
-use crate::client::{Client, MAX_KEY_LEN, PutOptions};
+use crate::backoff::Backoff;
+use crate::client::{Client, MAX_KEY_LEN, MAX_TIMEOUT, PutOptions};
 use crate::clock::wall_clock_ms;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
@@ -37,10 +38,13 @@ pub(super) const ELEMENT_WEIGHT: usize = 1 << 10;
 const FRAMING_BYTES: usize = 16;
 /// Without a temporary directory, as in a read-only container, strings up to Redis's limit are kept in memory.
 const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
+/// How long a write waits for a full disk. A bulk load can outrun garbage collection, which returns the
+/// space of the log, and of an earlier attempt, within seconds.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The TTL of a staging key, which is renewed on every write.
 const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
 // Otherwise a staging key could expire while a write to it is being retried.
-const _: () = assert!(STAGING_TTL.as_millis() > crate::client::MAX_TIMEOUT.as_millis());
+const _: () = assert!(STAGING_TTL.as_millis() > MAX_TIMEOUT.as_millis() + SPACE_TIMEOUT.as_millis());
 /// A staging key starts with this much of its key. The search for one in the same slot hashes thousands of candidates.
 const MAX_STAGING_STEM_LEN: usize = 256;
 /// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
@@ -352,8 +356,12 @@ impl<'a> Loader<'a> {
                 ..PutOptions::default()
             };
             // The key is in its stored form, even if the client has started in the database of its token.
-            value.omission =
-                omission(self.client.database(0)?.put_file(staging, &mut value.string, options).map(drop))?;
+            let client = self.client.database(0)?;
+            let result = await_space(|| {
+                value.string.rewind().map_err(spool_error)?;
+                client.put_file(&staging, &mut value.string, options.clone())
+            });
+            value.omission = omission(result)?;
         }
         Ok(())
     }
@@ -458,7 +466,7 @@ impl Sender {
 
     fn send(&self, key: &[u8], load: &[u8]) -> Result<()> {
         let load = if self.first_steps.is_empty() { load } else { &[&self.first_steps, load].concat() };
-        self.client.load_patiently(key, load).map(drop)
+        await_space(|| self.client.load_patiently(key, load))
     }
 
     /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that
@@ -494,6 +502,12 @@ pub fn redis_key(database: u8, name: &[u8]) -> Result<Vec<u8>, String> {
 pub fn matches_pattern(pattern: Option<&[u8]>, name: &[u8]) -> bool {
     const MAX_STEPS: u64 = 16 << 20;
     pattern.is_none_or(|pattern| glob::limited_to(MAX_STEPS).matches(pattern, name).unwrap_or(false))
+}
+
+/// Repeats a write that a full disk has rejected, for up to [`SPACE_TIMEOUT`]. Such a write had no effect.
+pub(super) fn await_space<T>(write: impl FnMut() -> Result<T>) -> Result<()> {
+    let is_full = |error: &Error| error.code() == ErrorCode::DiskFull;
+    Backoff::up_to(Duration::from_secs(1)).within(SPACE_TIMEOUT).retry(is_full, write).map(drop)
 }
 
 /// Returns the reason if a write had no effect, and fails if other writes would fail too.

@@ -2,7 +2,7 @@
 
 use catstore_harness::background::Background;
 use catstore_harness::redis_client::Redis;
-use catstore_harness::tmpfs::Tmpfs;
+use catstore_harness::tmpfs::{Tmpfs, free_bytes};
 use catstore_harness::{
     ChildGuard, Cluster, CmdOutput, TestEnv, binary, counter, fill, free_port, heavy_test, sleep_ms,
     slot_counts, wait_until,
@@ -177,6 +177,40 @@ fn restore_starts_again_on_a_disk_with_room_for_one_copy() {
     assert_ne!(env.run_with_input(&server, &["restore"], truncated).code, 0);
     env.run_with_input(&server, &["restore", "--yes"], &archive).assert_exit(0);
     assert_eq!(Redis::connect(server.port).unwrap().query("DBSIZE").unwrap().text(), KEYS.to_string());
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn restore_waits_for_disk_space_that_returns() {
+    for value_size in [100, 3 << 20] {
+        let lost = Cluster::start();
+        let value = "v".repeat(value_size);
+        Redis::connect(lost.server.port).unwrap().call(&["SET", "key", &value]);
+        let archive = run(&lost, "backup", 0).stdout;
+
+        let env = TestEnv::new();
+        let Some(disk) = Tmpfs::mount(env.path("disk"), "size=320m") else { return };
+        let spec = env.node_spec("server", free_port(), &[]);
+        let server = spec.data(&disk.path.join("server")).spawn();
+        let mut redis = Redis::connect(server.port).unwrap();
+        let ballast = disk.path.join("ballast");
+        std::fs::write(&ballast, vec![1; free_bytes(&disk.path) - (50 << 20)]).unwrap();
+        wait_until("the disk is full", || {
+            let reply = redis.query("SET probe 1 PX 1").unwrap();
+            reply.text().starts_with("OOM").then_some(())
+        });
+
+        std::thread::scope(|scope| {
+            let restore = scope.spawn(|| env.run_with_input(&server, &["restore", "--yes"], &archive));
+            wait_until("the restore is rejected", || {
+                let slow_log = env.run_at(&server, &["slowlog"]).text();
+                slow_log.lines().any(|line| line.contains("http")).then_some(())
+            });
+            std::fs::remove_file(&ballast).unwrap();
+            restore.join().unwrap().assert_exit(0);
+        });
+        assert_eq!(redis.query("STRLEN key").unwrap().text(), value_size.to_string());
+    }
 }
 
 #[test]
