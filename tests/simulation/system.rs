@@ -30,6 +30,14 @@ pub enum Endpoint {
 
 type Event = Box<dyn FnOnce(&mut World)>;
 
+/// The right of a member to serve reads by itself.
+pub struct Lease {
+    /// The member's current term.
+    pub term: u64,
+    /// The true time at which the lease ends.
+    pub end: u64,
+}
+
 /// State shared by all nodes and clients.
 pub struct System {
     /// Virtual time in microseconds.
@@ -67,8 +75,8 @@ pub struct System {
     pub expiry_tolerance: ExpiryTolerance,
     /// The true time in Unix milliseconds at which an entry was evaluated, by group, index and term.
     pub evaluated_at: BTreeMap<(u32, u64, u64), u64>,
-    /// The time at which the lease of each member ends, by group and Raft ID.
-    pub leases: BTreeMap<(u32, u64), u64>,
+    /// The lease of each member, by group and Raft ID.
+    pub leases: BTreeMap<(u32, u64), Lease>,
     /// For each group, the index of the last entry that was checked, and the furthest that its clock has been behind
     /// the true time in milliseconds.
     clock_lags: BTreeMap<u32, (u64, i64)>,
@@ -156,10 +164,13 @@ impl System {
         }
     }
 
-    /// Checks that no other member holds a lease at the moment when `leader` is elected.
-    pub fn check_no_lease(&mut self, group: u32, leader: u64) {
+    /// Checks that no other member holds a lease at the moment when `leader` is elected in `term`. A lease of
+    /// a later term does not count: a candidate that was paused may read its votes late, and then leads a
+    /// term in which it can commit nothing.
+    pub fn check_no_lease(&mut self, group: u32, leader: u64, term: u64) {
         let mut leases = self.leases.range((group, 0)..=(group, u64::MAX));
-        if let Some(((_, holder), _)) = leases.find(|((_, id), end)| *id != leader && **end > self.now) {
+        let is_violated = |lease: &Lease| lease.end > self.now && lease.term <= term;
+        if let Some(((_, holder), _)) = leases.find(|((_, id), lease)| *id != leader && is_violated(lease)) {
             self.fail(format!("member {leader} of group {group} was elected during the lease of {holder}"));
         }
     }

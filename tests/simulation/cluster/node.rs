@@ -6,7 +6,7 @@
 use crate::cluster::snapshot_transfer::SnapshotTransfer;
 use crate::faults::bug_hooks;
 use crate::faults::injected_bugs::Bug;
-use crate::system::{Endpoint, MS, System};
+use crate::system::{Endpoint, Lease, MS, System};
 use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::raft_id;
 use catstore::internals::replica::digest;
@@ -528,7 +528,7 @@ impl<M: SimMachine> Node<M> {
             sys.check_agreement("leader of term", self.group, status.term, self.id);
             if process.status.role != RaftRole::Leader {
                 sys.count("leader elected");
-                sys.check_no_lease(self.group, self.id);
+                sys.check_no_lease(self.group, self.id, status.term);
             }
         }
         process.status = status;
@@ -537,9 +537,11 @@ impl<M: SimMachine> Node<M> {
 
     /// Records the true time until which this member may serve reads by itself.
     fn record_lease(&self, sys: &mut System) {
-        let lease = self.process.as_ref().map_or(0, |process| process.lease);
+        let (lease, term) =
+            self.process.as_ref().map_or((0, 0), |process| (process.lease, process.status.term));
         let left_ms = lease.saturating_sub(self.clock.ms(sys.now)).min(u64::from(u32::MAX));
-        sys.leases.insert((self.group, self.id), sys.now + left_ms * 1_000_000_000 / self.clock.rate);
+        let end = sys.now + left_ms * 1_000_000_000 / self.clock.rate;
+        sys.leases.insert((self.group, self.id), Lease { term, end });
     }
 
     /// Ends a round: publishes the applied state and sends the replies.
