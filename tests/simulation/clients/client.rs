@@ -661,10 +661,13 @@ fn check_error(sys: &mut System, transaction: &Transaction, error: &Error) {
         (ErrorCode::RequestTooLarge, _) => sys.count("budget exceeded"),
         (ErrorCode::Overloaded, _) => sys.count("overloaded"),
         (ErrorCode::NotFound, Command::Upload(Abort { .. })) => {}
-        (ErrorCode::NotFound | ErrorCode::Conflict, Command::Upload(Finish(_)))
-            if sys.counts.contains_key("clear")
-                || sys.counts.contains_key("flush")
-                || sys.now >= sys.expiry_tolerance.valid_until => {}
+        (ErrorCode::NotFound | ErrorCode::Conflict | ErrorCode::Interrupted, Command::Upload(Finish(_))) => {
+            let was_flushed = sys.counts.contains_key("clear") || sys.counts.contains_key("flush");
+            let may_have_expired = sys.now >= sys.expiry_tolerance.valid_until;
+            if !was_flushed && !may_have_expired {
+                sys.fail(format!("{transaction:?} has lost its chunks: {error}"));
+            }
+        }
         (code, _) if code.is_unavailable() || code.is_misdirected() || code.is_data_in_transit() => {}
         (ErrorCode::NoWorkers, _) => {}
         // A process whose disk has hit an injected crash can serve another request before it is stopped.
