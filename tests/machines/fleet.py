@@ -454,6 +454,8 @@ class Fleet:
 
     @step
     def slow_disk(self):
+        # A leader that is slow within 5 seconds of replacing a slow one concludes that a handover does not help.
+        time.sleep(6)
         leader, *_ = self.any_group()
         with leader.slow_disk(150):
             self.expect_writes(limit=0.05)
