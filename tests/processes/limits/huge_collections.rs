@@ -118,12 +118,13 @@ fn long_transactions() {
     target.phase("a slow script that writes 100 MiB", || {
         let script = "for i = 1, 102400 do redis.call('set', 'large' .. i, ('x'):rep(1024)) end \
             local sum = 0 for i = 1, ARGV[1] + 0 do sum = sum + i % 7 end return 1";
-        // Scripts have no clock, so the loop is lengthened until it is slow enough.
+        // Scripts have no clock, so the loop is lengthened until it is slow enough. The steps are small, so that the
+        // last one stays clear of the limit of 10 s.
         let mut rounds = 2e7;
         loop {
             let started = Instant::now();
             assert_eq!(redis.call(&["EVAL", script, "0", &rounds.to_string()]), Value::Integer(1));
-            if started.elapsed() > Duration::from_secs(7) { break } else { rounds *= 1.4 }
+            if started.elapsed() > Duration::from_secs(7) { break } else { rounds *= 1.2 }
         }
     });
 }
