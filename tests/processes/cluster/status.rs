@@ -25,16 +25,17 @@ fn master_leaders(status: &Value) -> Vec<usize> {
 fn status_reports_failed_nodes_with_restart_commands() {
     let mut fleet = Fleet::split(3, 3, Links::Direct);
     fleet.members[1].put("A", "happy");
+    let tolerance = "tolerates 1 failure among 3 voters, but not the loss of host 127.0.0.1";
     for node in fleet.masters.iter().chain(&fleet.members) {
-        let status = wait_until("all workers have reported", || {
+        // The followers report that they have heard from each other a moment after both have become voters.
+        let status = wait_until("all workers have reported, and the group tolerates a failure", || {
             let status = fleet.env.status(node);
             let has_reported = |worker: &Value| worker["alive"] == true && worker["report"]["keys"] == 1;
             let is_stable =
-                status["groups"][0]["voters"] == json!([0, 1, 2]) && master_leaders(&status).len() == 1;
+                status["groups"][0]["fault_tolerance"] == tolerance && master_leaders(&status).len() == 1;
             (is_stable && status["workers"].as_array()?.iter().all(has_reported)).then_some(status)
         });
-        let tolerance = "tolerates 1 failure among 3 voters, but not the loss of host 127.0.0.1";
-        assert_eq!(status["groups"][0]["fault_tolerance"], tolerance, "{status}");
+        assert_eq!(status["groups"][0]["voters"], json!([0, 1, 2]), "{status}");
         for (entry, master) in status["masters"].as_array().unwrap().iter().zip(&fleet.masters) {
             assert_eq!(
                 (&entry["state"], &entry["restart_command"]),
