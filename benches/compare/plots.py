@@ -34,7 +34,7 @@ def _cloud(results):
     if not many.columns:
         return None
     panels = [
-        (fixed, "p50_ms", "Median at 2,000 writes/s, in ms (lower is better)"),
+        (fixed, "p50_ms", "Median ms at 2,000/s (lower is better)"),
         (many, "rate", "Writes/s of 50 clients (higher is better)"),
     ]
     canvas = Canvas(figsize=(9, 2.8), layout="constrained")
