@@ -21,6 +21,6 @@ impl RateLimit {
     pub fn allows(&self) -> bool {
         let now = now_ms();
         let advance = |next| (now >= next).then_some(now + self.interval.as_millis() as u64);
-        self.next_ms.fetch_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
+        self.next_ms.try_update(Ordering::Relaxed, Ordering::Relaxed, advance).is_ok()
     }
 }

@@ -6,7 +6,11 @@ use serde::de::{DeserializeOwned, Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::borrow::Borrow;
 use std::cell::RefCell;
+use std::convert::Infallible;
 use std::ops::Deref;
+
+pub type EncodeError = postcard::SerializerError<Infallible, Infallible>;
+pub type DecodeError = postcard::DeserializerError<postcard::UnexpectedEnd, Infallible>;
 
 /// Large enough for most messages, so that encoding allocates once.
 const INITIAL_CAPACITY: usize = 256;
@@ -26,7 +30,7 @@ thread_local! {
 /// # Errors
 ///
 /// Fails if `value` uses a serde feature that `postcard` lacks, such as a sequence of unknown length.
-pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
+pub fn encode<T: Serialize + ?Sized>(value: &T) -> Result<Vec<u8>, EncodeError> {
     encode_into(value, Vec::with_capacity(INITIAL_CAPACITY))
 }
 
@@ -35,8 +39,40 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> postcard::Result<Vec<u8>> {
 /// # Errors
 ///
 /// Fails in the same cases as [`encode`].
-pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> postcard::Result<Vec<u8>> {
-    postcard::to_io(value, buffer)
+pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
+    postcard::serialize_with_flavor(value, buffer)
+}
+
+/// Returns the BLAKE3 hash of the encoding of `value`, without holding that encoding in memory.
+///
+/// # Errors
+///
+/// Fails in the same cases as [`encode`].
+pub fn hash<const BYTES: usize>(value: &impl Serialize) -> Result<[u8; BYTES], EncodeError> {
+    let mut hash = [0; BYTES];
+    postcard::serialize_with_flavor(value, Hashing(blake3::Hasher::new()))?.fill(&mut hash);
+    Ok(hash)
+}
+
+struct Hashing(blake3::Hasher);
+
+impl postcard::ser_flavors::Flavor for Hashing {
+    type Output = blake3::OutputReader;
+    type PushError = Infallible;
+    type FinalizeError = Infallible;
+
+    fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
+        self.try_extend(&[byte])
+    }
+
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+        self.0.update(bytes);
+        Ok(())
+    }
+
+    fn finalize(self) -> Result<blake3::OutputReader, Infallible> {
+        Ok(self.0.finalize_xof())
+    }
 }
 
 /// Decodes a value. Each [`Blob`] in it keeps all of `source` alive.
@@ -44,7 +80,7 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> postcar
 /// # Errors
 ///
 /// Fails if `source` does not start with an encoded `T`.
-pub fn decode<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<T> {
+pub fn decode<T: DeserializeOwned>(source: &Bytes) -> Result<T, DecodeError> {
     sharing(source, || postcard::from_bytes(source))
 }
 
@@ -61,7 +97,7 @@ pub fn sharing<T>(source: &Bytes, decode: impl FnOnce() -> T) -> T {
 /// # Errors
 ///
 /// Fails if `source` holds anything else.
-pub fn decode_all<T: DeserializeOwned>(source: &Bytes) -> postcard::Result<Vec<T>> {
+pub fn decode_all<T: DeserializeOwned>(source: &Bytes) -> Result<Vec<T>, DecodeError> {
     let mut rest = &source[..];
     let next = || {
         let decoded = (!rest.is_empty()).then(|| postcard::take_from_bytes(rest))?;

@@ -58,7 +58,8 @@ pub(super) struct TestMachine {
 /// Returns the payload of an entry that gives the record of `from`, with its pointer, to `to`.
 pub(super) fn copy_payload(from: &str, to: &str) -> Vec<u8> {
     let copy = Some((from.into(), to.into()));
-    postcard::to_extend(&Effects { copy, ..Effects::default() }, begin_payload(FORMAT, 0, 0)).unwrap()
+    postcard::serialize_with_flavor(&Effects { copy, ..Effects::default() }, begin_payload(FORMAT, 0, 0))
+        .unwrap()
 }
 
 pub(super) fn put(key: &str) -> Request {
@@ -204,7 +205,8 @@ impl Evaluator<TestMachine> for TestBatch<'_> {
 
     fn finish(self) -> Result<Proposal> {
         let payload =
-            postcard::to_extend(&self.effects, begin_payload(FORMAT, self.context.time.clock, 0)).unwrap();
+            postcard::serialize_with_flavor(&self.effects, begin_payload(FORMAT, self.context.time.clock, 0))
+                .unwrap();
         Ok(Proposal {
             payload,
             must_log: !self.effects.writes.is_empty(),

@@ -289,7 +289,7 @@ pub fn record(key: &[u8]) -> Vec<u8> {
 }
 
 /// The key of a row. A short one is stored inline, which saves an allocation, and a cache miss in hash tables.
-pub type RowKey = smallvec::SmallVec<[u8; 32]>;
+pub type RowKey = smallvec::SmallVec<u8, 32>;
 
 /// Like [`record`], for the path of a request.
 pub fn record_inline(key: &[u8]) -> RowKey {
@@ -298,7 +298,7 @@ pub fn record_inline(key: &[u8]) -> RowKey {
         Some(rest) => rest.copy_from_slice(key),
         None => return record(key).into(),
     }
-    RowKey::from_buf_and_len(row, 1 + key.len())
+    RowKey::inline_with_length(row, 1 + key.len())
 }
 
 /// Extracts the user key from a record row.
@@ -437,7 +437,7 @@ fn tree_row(kind: u8, slot: u16, id: u64, number: u64) -> RowKey {
     row[1..3].copy_from_slice(&slot.to_be_bytes());
     row[3..11].copy_from_slice(&id.to_be_bytes());
     row[11..17].copy_from_slice(&number.to_be_bytes()[2..]);
-    RowKey::from_buf_and_len(row, 17)
+    RowKey::inline_with_length(row, 17)
 }
 
 /// Returns whether `row` is a member, a guard, a tail, a page or an overflow row.

@@ -264,9 +264,9 @@ pub fn encode(meta: &Meta, value: &[u8]) -> Vec<u8> {
     row.extend_from_slice(content_type);
     if let Some(collection) = &meta.collection {
         // Appending integers to a vector cannot fail.
-        let _ = postcard::to_io(&(meta.size, collection), &mut row);
+        let _ = postcard::serialize_with_flavor(&(meta.size, collection), &mut row);
         if let Some(fields) = &meta.field_expiry {
-            let _ = postcard::to_io(fields, &mut row);
+            let _ = postcard::serialize_with_flavor(fields, &mut row);
         }
     }
     match meta.chunks {

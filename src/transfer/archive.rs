@@ -710,7 +710,7 @@ mod tests {
                 (name.to_owned(), Some(key.to_vec()))
             );
         }
-        let [first, second] = [b'a', b'b'].map(|end| file_name(&[b"x".repeat(300), vec![end]].concat(), ""));
+        let [first, second] = b"ab".map(|end| file_name(&[b"x".repeat(300), vec![end]].concat(), ""));
         assert!(
             first.len() == MAX_FILE_NAME_LEN && second.len() == MAX_FILE_NAME_LEN && first != second,
             "{first}"

@@ -515,9 +515,10 @@ fn fetch<T: DeserializeOwned>(
     snapshot: &BackupView,
     request: &ExportRequest,
 ) -> Result<T> {
-    let malformed = |error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error);
-    let bytes = source.read(snapshot, codec::encode(request).map_err(malformed)?)?;
-    codec::decode(&bytes).map_err(malformed)
+    let request = codec::encode(request)
+        .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a request").cause(error))?;
+    codec::decode(&source.read(snapshot, request)?)
+        .map_err(|error| Error::new(ErrorCode::Corrupt, "the node sent a malformed backup").cause(error))
 }
 
 /// Returns whether another snapshot may succeed. `NotFound` means that the node no longer has the previous one.

@@ -31,7 +31,7 @@ pub struct WatchCursor {
     /// The reason why the feed cannot be resumed from this cursor, if any.
     pub(super) reset_reason: Option<ResetReason>,
     /// The progress in each group, sorted by group.
-    pub(super) groups: SmallVec<[GroupProgress; 1]>,
+    pub(super) groups: SmallVec<GroupProgress, 1>,
 }
 
 /// A watcher's progress in one group.

@@ -201,7 +201,7 @@ impl Marks {
 
     fn put(&self, key: &[u8], mark: Mark) -> Result<()> {
         let mut batch = WriteBatch::default();
-        batch.put(keys::record(key), postcard::to_allocvec(&mark).map_err(encoding_error)?);
+        batch.put(keys::record(key), postcard::to_vec(&mark).map_err(encoding_error)?);
         self.rows.state().write_owned(batch)
     }
 

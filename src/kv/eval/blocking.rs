@@ -15,7 +15,7 @@ use crate::kv::types::list::ListCommand;
 use crate::kv::types::sorted_set::SortedSetCommand;
 use crate::kv::types::stream::{ReadPosition, StreamCommand, StreamRead};
 use crate::store::record::ValueType;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 /// The event that a blocked command is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -84,7 +84,7 @@ pub fn attempt(
         return Ok(outcome);
     }
     if wait.timeout_ms == 0 {
-        return Ok(Outcome::Executed(smallvec![Reply::NilArray]));
+        return Ok(Outcome::Executed([Reply::NilArray].into()));
     }
     if let Command::Stream(stream @ StreamCommand::Read(read)) = command
         && wait.rank == 0
@@ -137,7 +137,7 @@ fn narrow(command: &Command, index: usize, key: &Key, value_type: Option<ValueTy
 fn execute(txn: &mut Txn<'_>, command: &Command) -> Result<Outcome, Failure> {
     Ok(Outcome::Executed(match command.execute(txn) {
         Ok(Reply::Nil | Reply::NilArray) => SmallVec::new(),
-        Err(Failure::Command(error)) => smallvec![Reply::Error(error)],
-        reply => smallvec![reply?],
+        Err(Failure::Command(error)) => [Reply::Error(error)].into(),
+        reply => [reply?].into(),
     }))
 }

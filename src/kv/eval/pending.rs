@@ -109,7 +109,7 @@ impl PendingEntries {
             } else if row == keys::CONTROL_ROW {
                 *control = Arc::new(ControlState::decode(value.unwrap_or_default())?);
             }
-            entry.rows.insert(RowKey::from_slice(row), Change::of(row, mutation, payload, &*below)?);
+            entry.rows.insert(RowKey::from(row), Change::of(row, mutation, payload, &*below)?);
         }
         counters.index = at.index;
         counters.term = at.term;

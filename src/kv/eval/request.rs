@@ -10,7 +10,7 @@ use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::kv::types::string::StringCommand;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
@@ -137,7 +137,7 @@ pub struct Transaction {
     pub preconditions: Vec<Precondition>,
     /// The commands, in order. Only a [`Request`] restores the repeated sources that their encoding leaves out.
     #[serde(serialize_with = "serialize_commands")]
-    pub commands: SmallVec<[Command; 1]>,
+    pub commands: SmallVec<Command, 1>,
     /// What happens if the keys belong to several groups, or if a command fails.
     pub atomicity: Atomicity,
     /// Set by the router for a blocking command outside of `MULTI`.
@@ -271,7 +271,7 @@ impl Transaction {
     pub fn single(command: impl Into<Command>) -> Transaction {
         let command = command.into();
         let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
-        Transaction { commands: smallvec![command], atomicity, ..Transaction::default() }
+        Transaction { commands: [command].into(), atomicity, ..Transaction::default() }
     }
 
     /// Creates an atomic transaction without preconditions.
@@ -354,7 +354,7 @@ impl Transaction {
             ([Command::String(StringCommand::Set(set))], [], None) if set.if_value.is_none() => {
                 MAX_FRAMING_BYTES + set.key.len() + set.value.len() + set.content_type.len()
             }
-            _ => postcard::experimental::serialized_size(self).unwrap_or_default(),
+            _ => postcard::serialized_size(self).unwrap_or_default(),
         }
     }
 

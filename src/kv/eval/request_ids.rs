@@ -6,6 +6,7 @@
 use super::request::{Transaction, serialize_commands};
 use crate::access::Tenant;
 use crate::api::slots::SLOT_COUNT;
+use crate::encoding::codec;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{Failure, Outcome, Reply};
@@ -42,7 +43,7 @@ impl NewRequest {
             let hint = "retry later, or use numbered IDs (SESSION:NUMBER), which count once per session";
             return Err(Error::new(ErrorCode::Overloaded, detail).hint(hint).into());
         }
-        let size = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
+        let size = postcard::serialized_size(outcome).map_err(encoding_error)?;
         let reply = if size <= txn.config().max_remembered_bytes && outcome.chunked_bytes() == 0 {
             Remembered::Outcome(outcome.clone())
         } else if is_batch_outcome(transaction, outcome, self.version_before) {
@@ -167,18 +168,14 @@ fn fingerprint(transaction: &Transaction) -> Result<u32> {
     #[derive(serde::Serialize)]
     struct Commands<'a>(#[serde(serialize_with = "serialize_commands")] &'a [Command]);
 
-    let mut hasher = blake3::Hasher::new();
-    match &transaction.commands[..] {
+    let fingerprint = match &transaction.commands[..] {
         // A retry streams the same body into a new upload, so ignore the upload ID and rely on the body's checksum.
         [Command::Upload(UploadCommand::Finish(finish @ FinishUpload { checksum: Some(_), .. }))] => {
-            postcard::to_io(&FinishUpload { upload: UploadId::default(), ..finish.clone() }, &mut hasher)
+            codec::hash(&FinishUpload { upload: UploadId::default(), ..finish.clone() })
         }
-        commands => postcard::to_io(&(&transaction.preconditions, Commands(commands)), &mut hasher),
-    }
-    .map_err(encoding_error)?;
-    let mut fingerprint = [0; 4];
-    hasher.finalize_xof().fill(&mut fingerprint);
-    Ok(u32::from_le_bytes(fingerprint))
+        commands => codec::hash(&(&transaction.preconditions, Commands(commands))),
+    };
+    fingerprint.map(u32::from_le_bytes).map_err(encoding_error)
 }
 
 #[cfg(test)]

@@ -208,7 +208,7 @@ pub enum Mutation<'a> {
 
 impl EntryItem<'_> {
     pub fn append_to(&self, payload: &mut Vec<u8>) -> Result<()> {
-        postcard::to_io(self, payload).map(drop).map_err(encoding_error)
+        postcard::serialize_with_flavor(self, payload).map(drop).map_err(encoding_error)
     }
 }
 
@@ -240,6 +240,6 @@ pub fn items(mut body: &[u8]) -> impl Iterator<Item = Result<EntryItem<'_>>> {
     })
 }
 
-pub fn encoding_error(error: postcard::Error) -> Error {
+pub fn encoding_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
     Error::new(ErrorCode::Internal, "cannot encode a row").cause(error)
 }

@@ -112,4 +112,4 @@ impl fmt::Debug for Key {
 }
 
 /// The keys of a command.
-pub type Keys<'a> = SmallVec<[&'a Key; 2]>;
+pub type Keys<'a> = SmallVec<&'a Key, 2>;

@@ -142,7 +142,7 @@ impl Catalog {
 
     /// Checks that the libraries are within the limits.
     pub fn check_size(&self) -> Result<(), CommandError> {
-        let bytes = postcard::experimental::serialized_size(&self.libraries).unwrap_or(usize::MAX);
+        let bytes = postcard::serialized_size(&self.libraries).unwrap_or(usize::MAX);
         if bytes > MAX_CATALOG_BYTES || self.functions().count() > MAX_FUNCTIONS {
             return Err(catalog_full());
         }

@@ -175,7 +175,7 @@ pub enum ValueData {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Outcome {
     /// One reply per command.
-    Executed(SmallVec<[Reply; 1]>),
+    Executed(SmallVec<Reply, 1>),
     /// No command was executed.
     PreconditionFailed {
         /// The position of the first precondition that did not hold.

@@ -29,7 +29,7 @@ fn request_carries_each_source_once() {
     let [first, second] = ["1", "2"].map(|name| script(&name.repeat(10_000)));
     let both = Transaction::atomic([&second, &first, &second].map(|call| call.commands[0].clone()));
     let request = Request::new(Caller::admin(), vec![first.clone(), both, first, second]);
-    let encoded = postcard::to_allocvec(&request).unwrap();
+    let encoded = postcard::to_vec(&request).unwrap();
     assert!(encoded.len() < 21_000 && request.size().abs_diff(encoded.len()) < 100, "{}", encoded.len());
     assert_eq!(postcard::from_bytes::<Request>(&encoded).unwrap(), request);
 }

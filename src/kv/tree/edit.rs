@@ -224,7 +224,7 @@ impl Tree {
         }
         let (start, mut first) = locate_rank(page, count, ranks.start)?;
         let mut end = start;
-        let mut kept = SmallVec::<[BranchCell<'_>; 2]>::new();
+        let mut kept = SmallVec::<BranchCell<'_>, 2>::new();
         let mut removed = Total::default();
         while first < ranks.end {
             let child = page.branch_cell(end)?;

@@ -27,7 +27,7 @@ struct TakenLeaf {
     page: u64,
     total: Total,
     /// The fields of the [`Separator`] between the leaf and its neighbor, once that has been found.
-    boundary: Option<(SmallVec<[u8; 32]>, bool)>,
+    boundary: Option<(SmallVec<u8, 32>, bool)>,
 }
 
 impl Tree {
@@ -166,7 +166,7 @@ impl Tree {
         } else if branch.len() > 1 {
             // Of two neighbors, the right one holds the separator.
             let Separator { key, is_partial } = branch.branch_cell(index.max(1))?.separator;
-            taken.boundary = Some((SmallVec::from_slice(key), is_partial));
+            taken.boundary = Some((SmallVec::from(key), is_partial));
             Some(branch.without(index..index + 1))
         } else {
             None

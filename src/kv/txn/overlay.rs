@@ -283,7 +283,7 @@ impl Overlay {
         if self.payload.len() == self.committed.payload {
             EntryItem::Transaction.append_to(&mut self.payload)?;
         }
-        let previous = self.latest.insert(RowKey::from_slice(row), self.writes.len());
+        let previous = self.latest.insert(RowKey::from(row), self.writes.len());
         let superseded = previous.filter(|position| *position >= self.committed.writes);
         if let Some(position) = superseded {
             change = change.map(|change| self.net_change(position, change));
@@ -331,7 +331,7 @@ impl Overlay {
     pub fn write_page(&mut self, row: RowKey, page: Option<Page>, logging: PageLogging) {
         let write = PageWrite { logging, page, transaction: self.transactions };
         let size = write.size(&row);
-        let replaced = self.pages.insert(RowKey::from_slice(&row), write);
+        let replaced = self.pages.insert(row.clone(), write);
         let replaced_size = replaced.as_ref().map_or(0, |replaced| replaced.size(&row));
         self.sizes.page_bytes = self.sizes.page_bytes + size - replaced_size;
         self.sizes.pending_bytes += size as u64;
@@ -400,7 +400,7 @@ impl Overlay {
         while self.writes.len() > savepoint.writes
             && let Some(write) = self.writes.pop()
         {
-            let row = RowKey::from_slice(self.decode(&write).0);
+            let row = RowKey::from(self.decode(&write).0);
             match write.previous {
                 Some(position) => {
                     self.writes[position].superseded &= position < self.committed.writes;
@@ -452,7 +452,7 @@ impl Overlay {
             let item = self.payload.len()..self.payload.len() + write.item.len();
             self.payload.extend_from_slice(&draft[write.item.start - start..write.item.end - start]);
             let moved = Write { item, previous, attachment: write.attachment.clone(), ..*write };
-            self.latest.insert(RowKey::from_slice(self.decode(&moved).0), self.writes.len());
+            self.latest.insert(RowKey::from(self.decode(&moved).0), self.writes.len());
             self.writes.push(moved);
         }
         self.sizes.superseded_bytes = 0;

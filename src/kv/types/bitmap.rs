@@ -8,7 +8,6 @@ use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::Txn;
 use crate::kv::txn::strings::blocks::{BLOCK_SIZE, Editor, Reader, count_ones};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
@@ -120,7 +119,7 @@ impl BitmapCommand {
     pub(crate) fn keys(&self) -> Keys<'_> {
         match self {
             Self::Bit(key, _) | Self::Fields(key, _) | Self::Count(key, _) | Self::Position(key, ..) => {
-                smallvec![key]
+                [key].into()
             }
             Self::Combine { destination, sources, .. } => [destination].into_iter().chain(sources).collect(),
         }

@@ -113,7 +113,7 @@ impl PageQuery {
             KeyType::SortedSet => sorted_set::export(txn, key, cursor, &mut page)?,
             KeyType::Stream => stream::export(txn, key, cursor, self.with_state, &mut page)?,
         };
-        let next = next.map(|cursor| postcard::to_allocvec(&cursor)).transpose().map_err(|_| malformed())?;
+        let next = next.map(|cursor| postcard::to_vec(&cursor)).transpose().map_err(|_| malformed())?;
         let cursor = next.map(|bytes| BASE64.encode(bytes));
         Ok(Some(CollectionPage { key_type, version: meta.version, length, items: page.items, cursor }))
     }

@@ -12,7 +12,6 @@ use crate::kv::txn::collection::dictionary::{Dictionary, Field};
 use crate::kv::txn::collection::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::Range;
 
 type Hash<'k> = Dictionary<'k, false>;
@@ -197,7 +196,7 @@ impl HashCommand {
     }
 
     pub(crate) fn keys(&self) -> Keys<'_> {
-        smallvec![self.key()]
+        [self.key()].into()
     }
 
     pub(crate) fn is_read(&self) -> bool {

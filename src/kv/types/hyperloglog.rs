@@ -10,7 +10,6 @@ use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply};
 use crate::kv::txn::strings::blocks::Editor;
 use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 
 const INDEX_BITS: u32 = 14;
 const REGISTERS: usize = 1 << INDEX_BITS;
@@ -53,7 +52,7 @@ pub enum HyperLogLogCommand {
 impl HyperLogLogCommand {
     pub(crate) fn keys(&self) -> Keys<'_> {
         match self {
-            Self::Add { key, .. } => smallvec![key],
+            Self::Add { key, .. } => [key].into(),
             Self::Count(keys) => keys.iter().collect(),
             Self::Merge { destination, sources } => [destination].into_iter().chain(sources).collect(),
         }

@@ -19,7 +19,6 @@ use crate::kv::txn::collection::hashed::SMALL_COLLECTION_LEN;
 use crate::kv::txn::strings::blocks::visible_meta;
 use crate::store::record::ValueType;
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 
 /// The per-key overhead, in bytes, that `MEMORY USAGE` adds to the size of a value.
 const KEY_OVERHEAD: i64 = 64;
@@ -191,13 +190,13 @@ impl KeyCommand {
             | Self::Dump(key)
             | Self::IdleTime(key)
             | Self::AddItems { key, .. }
-            | Self::Persist(key) => smallvec![key],
+            | Self::Persist(key) => [key].into(),
             Self::Sort(sort) => sort.keys(),
-            Self::Restore(restore) => smallvec![&restore.key],
-            Self::Page(query) => smallvec![&query.key],
+            Self::Restore(restore) => [&restore.key].into(),
+            Self::Page(query) => [&query.key].into(),
             Self::Delete(keys) | Self::Exists(keys) | Self::Versions(keys) => keys.iter().collect(),
             Self::Rename { from, to, .. } | Self::Move { from, to } | Self::Copy { from, to, .. } => {
-                smallvec![from, to]
+                [from, to].into()
             }
         }
     }

@@ -10,7 +10,6 @@ use crate::kv::txn::collection::{Collection, HeaderState};
 use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::record::{ValueType, checksum};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::{ControlFlow, Range};
 
 const PUSH: &str = "write denyoom fast";
@@ -221,7 +220,7 @@ impl ListCommand {
     pub fn blocking_keys(&self) -> Keys<'_> {
         match self {
             Self::PopFirst { keys, .. } => keys.iter().collect(),
-            Self::Move { source, .. } => smallvec![source],
+            Self::Move { source, .. } => [source].into(),
             _ => Keys::new(),
         }
     }
@@ -237,9 +236,9 @@ impl ListCommand {
             | Self::Trim { key, .. }
             | Self::Insert { key, .. }
             | Self::Remove { key, .. }
-            | Self::Position { key, .. } => smallvec![key],
+            | Self::Position { key, .. } => [key].into(),
             Self::PopFirst { keys, .. } => keys.iter().collect(),
-            Self::Move { source, destination, .. } => smallvec![source, destination],
+            Self::Move { source, destination, .. } => [source, destination].into(),
         }
     }
 

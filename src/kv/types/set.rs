@@ -9,7 +9,6 @@ use crate::kv::txn::collection::dictionary::{Dictionary, Field};
 use crate::kv::txn::collection::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
@@ -154,8 +153,8 @@ impl SetCommand {
             | Self::ContainsMany { key, .. }
             | Self::Pop { key, .. }
             | Self::Random { key, .. }
-            | Self::Scan { key, .. } => smallvec![key],
-            Self::Move { from, to, .. } => smallvec![from, to],
+            | Self::Scan { key, .. } => [key].into(),
+            Self::Move { from, to, .. } => [from, to].into(),
             Self::Combine { keys, destination, .. } => destination.iter().chain(keys).collect(),
             Self::IntersectionLength { keys, .. } => keys.iter().collect(),
         }

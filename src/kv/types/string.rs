@@ -15,7 +15,6 @@ use crate::kv::txn::strings::blocks::{self, Editor};
 use crate::kv::txn::{KeyEntry, Txn, store_plain};
 use crate::store::record::{Meta, checksum};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::Range;
 
 const READ: &str = "readonly fast";
@@ -198,7 +197,7 @@ impl StringCommand {
             | Self::Increment { key, .. }
             | Self::IncrementFloat { key, .. }
             | Self::Append { key, .. }
-            | Self::SetRange { key, .. } => smallvec![key],
+            | Self::SetRange { key, .. } => [key].into(),
             Self::GetMany(keys) => keys.iter().collect(),
             Self::CommonSubsequence(keys, _) => keys.iter().collect(),
             Self::SetMany(pairs) | Self::SetManyIfAbsent(pairs) | Self::SetManyExpire { pairs, .. } => {

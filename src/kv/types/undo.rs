@@ -16,7 +16,6 @@ use crate::kv::txn::strings::blocks::visible_meta;
 use crate::kv::txn::{KeyEntry, Txn};
 use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 
 /// The maximum number of items in a page.
 pub(in crate::kv) const PAGE_ITEMS: usize = 10_000;
@@ -166,7 +165,7 @@ impl UndoCommand {
     pub(super) fn keys(&self) -> Keys<'_> {
         match self {
             Self::Inspect(questions) => questions.iter().map(|(key, _)| key).collect(),
-            Self::Require(key, _) => smallvec![key],
+            Self::Require(key, _) => [key].into(),
             Self::Tag(_) => Keys::new(),
         }
     }
@@ -323,9 +322,5 @@ fn digest_of_item(item: &Item) -> u128 {
 }
 
 fn digest_of(part: &impl Serialize) -> u128 {
-    let mut hasher = blake3::Hasher::new();
-    postcard::to_io(part, &mut hasher).expect("every part has a known length");
-    let mut digest = [0; 16];
-    hasher.finalize_xof().fill(&mut digest);
-    u128::from_le_bytes(digest)
+    u128::from_le_bytes(codec::hash(part).expect("every part has a known length"))
 }

@@ -18,7 +18,6 @@ use crate::kv::txn::strings::chunks::{
 use crate::store::keys;
 use crate::store::record::{CHUNK_SIZE, ChunkLayout, Meta, checksum};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 
 /// The number of unfinished uploads that a tenant may have in one group.
 const MAX_UPLOADS: u64 = 4096;
@@ -86,7 +85,7 @@ impl UploadCommand {
             Self::PutChunk { key, .. }
             | Self::Finish(FinishUpload { key, .. })
             | Self::Abort { key, .. }
-            | Self::NextChunk { key, .. } => smallvec![key],
+            | Self::NextChunk { key, .. } => [key].into(),
         }
     }
 

@@ -116,7 +116,7 @@ impl Table {
 
     /// Tells the clients that have read an earlier version of the key.
     fn invalidate_readers(&mut self, change: &KeyChange) {
-        let mut outdated = SmallVec::<[ClientId; 4]>::new();
+        let mut outdated = SmallVec::<ClientId, 4>::new();
         for (id, registration) in self.keys.get_mut(&change.key).into_iter().flatten() {
             if !self.clients.get(id).is_some_and(|client| client.wants(*id, change)) {
                 continue;

@@ -95,7 +95,7 @@ pub fn encode(sender: &Sender, to: u64, header: &Header, messages: &[Vec<u8>]) -
     let mut buffer =
         Vec::with_capacity(256 + messages.iter().map(|message| message.len() + 8).sum::<usize>());
     buffer.push(VERSION);
-    seal(postcard::to_io(&(sender, to, header, messages), buffer).unwrap_or_default())
+    seal(postcard::serialize_with_flavor(&(sender, to, header, messages), buffer).unwrap_or_default())
 }
 
 /// Builds an envelope for a request that is not a Raft message.

@@ -32,7 +32,7 @@ impl Lineage {
         self.0.push(at);
         self.0.drain(..self.0.len().saturating_sub(MAX_TERMS));
         // Encoding integers cannot fail.
-        rows.put(LINEAGE_ROW.to_vec(), postcard::to_stdvec(&self.0).unwrap_or_default());
+        rows.put(LINEAGE_ROW.to_vec(), postcard::to_vec(&self.0).unwrap_or_default());
     }
 
     /// Returns the term of the applied entry `index`, unless it is too old.

@@ -183,7 +183,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize, is_late: &dyn Fn() -> bo
             Ok(ControlFlow::Continue(()))
         },
     )?;
-    let chunk = postcard::to_extend(&(last, offer.name.bytes, &rows), vec![VERSION])
+    let chunk = postcard::serialize_with_flavor(&(last, offer.name.bytes, &rows), vec![VERSION])
         .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a snapshot chunk").cause(error))?;
     Ok(seal(chunk))
 }

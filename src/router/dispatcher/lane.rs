@@ -36,7 +36,7 @@ pub(super) enum Choice {
 pub(super) struct Lane {
     group: u32,
     /// The members that were tried in this cycle.
-    tried: SmallVec<[u32; 4]>,
+    tried: SmallVec<u32, 4>,
     /// Whether a member has replied in this cycle.
     has_reply: bool,
     unreachable_cycles: u32,

@@ -101,7 +101,7 @@ impl DispatchOptions {
 #[derive(Debug)]
 pub enum Action {
     /// Perform these attempts concurrently, and report each with [`Dispatcher::complete`].
-    Send(SmallVec<[Attempt; 1]>),
+    Send(SmallVec<Attempt, 1>),
     /// Attempts are still outstanding.
     Wait,
     /// Poll again after this time.
@@ -202,15 +202,15 @@ enum Placement {
 }
 
 /// The parts that a round assigns to one group, as indices into [`Dispatcher::parts`].
-type Portion = SmallVec<[usize; 4]>;
+type Portion = SmallVec<usize, 4>;
 
 /// The groups of a round, each with its portion.
-type Portions = SmallVec<[(u32, Portion); 1]>;
+type Portions = SmallVec<(u32, Portion), 1>;
 
 fn add_to_portion(portions: &mut Portions, group: u32, index: usize) {
     match portions.iter_mut().find(|(other, _)| *other == group) {
         Some((_, portion)) => portion.push(index),
-        None => portions.push((group, Portion::from_elem(index, 1))),
+        None => portions.push((group, Portion::from([index]))),
     }
 }
 
@@ -245,8 +245,8 @@ pub struct Dispatcher {
     results: VecDeque<ResultState>,
     delivered: usize,
     buffered_bytes: usize,
-    round: SmallVec<[InFlight; 1]>,
-    lanes: SmallVec<[Lane; 1]>,
+    round: SmallVec<InFlight, 1>,
+    lanes: SmallVec<Lane, 1>,
     /// New owners of slots, as reported by their previous owners since the view last changed.
     redirects: SlotTable,
     view_version: (u64, u64),

@@ -6,7 +6,6 @@ use crate::kv::{Command, Departure, Key, KeyCommand, Reply, StringCommand};
 use crate::replica::Leader;
 use crate::router::{LocalMember, PeerHints, Sessions, WorkerIdentity};
 use proptest::prelude::*;
-use smallvec::smallvec;
 
 const TIMEOUT: Duration = Duration::from_secs(9);
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -72,7 +71,7 @@ fn resolved_id(attempt: &Attempt) -> Option<ReceiptId> {
 fn receipt(results: &[Result<Outcome>]) -> AttemptResult {
     let mut encoded = Vec::new();
     results.iter().for_each(|result| encode_result(result.as_ref(), &mut encoded).unwrap());
-    let results = vec![Ok(Outcome::Executed(smallvec![Reply::Bytes(encoded.into())]))];
+    let results = vec![Ok(Outcome::Executed([Reply::Bytes(encoded.into())].into()))];
     AttemptResult::Executed { response: Response { results, ..Response::default() }, leader: None }
 }
 
@@ -417,7 +416,7 @@ fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
         let results =
             node.run(vec![atomic(), delete(&["a", "b"])], |attempt, _| executed_by_owner(attempt, owner));
         assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot), None]);
-        assert_eq!(results[1].as_ref().unwrap(), &Outcome::Executed(smallvec![Reply::Integer(2)]));
+        assert_eq!(results[1].as_ref().unwrap(), &Outcome::Executed([Reply::Integer(2)].into()));
     }
 }
 
@@ -450,7 +449,7 @@ fn command_that_was_split_by_an_old_view_runs_whole_in_a_whole_database() {
         transactions_with_effect.push(transaction.keys().count());
         executed(attempt)
     });
-    assert_eq!(results[0].as_ref().unwrap(), &Outcome::Executed(smallvec![Reply::Integer(3)]));
+    assert_eq!(results[0].as_ref().unwrap(), &Outcome::Executed([Reply::Integer(3)].into()));
     assert_eq!(transactions_with_effect, [3]);
 }
 

@@ -11,7 +11,6 @@ use super::{DispatchOptions, Dispatcher, REPLY_MARGIN};
 use crate::access::Caller;
 use crate::error::Error;
 use crate::kv::{Command, Outcome, Reply, Transaction, Wait};
-use smallvec::smallvec;
 use std::time::Duration;
 
 /// Maximum time that a single attempt stays parked.
@@ -71,7 +70,7 @@ impl Dispatcher {
         let (Some(waiting), Some(part)) = (&mut self.waiting, self.parts.front_mut()) else { return true };
         let remaining = waiting.remaining(now);
         if remaining.is_zero() && waiting.rank != 0 {
-            self.finish(0, Ok(Outcome::Executed(smallvec![Reply::NilArray])));
+            self.finish(0, Ok(Outcome::Executed([Reply::NilArray].into())));
             return false;
         }
         let limit = if self.deadline.is_some() { MAX_RETRY_WAIT } else { MAX_ATTEMPT_WAIT };
@@ -95,7 +94,7 @@ impl Dispatcher {
         self.deadline = None;
         self.lanes.clear();
         if let Some(command) = resolved {
-            part.transaction.commands = smallvec![*command];
+            part.transaction.commands = [*command].into();
         }
     }
 }

@@ -69,7 +69,7 @@ impl<'a> Node<'a> {
     }
 
     fn encode(self) -> Result<Vec<u8>> {
-        postcard::to_allocvec(&self)
+        postcard::to_vec(&self)
             .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode a long row").cause(error))
     }
 }

@@ -547,7 +547,7 @@ impl State for LevelDbState {
         }
         // Another thread may be reading the same row from the disk, and a probe must not wait for it.
         let timeout = page_cache::is_probing().then_some(Duration::ZERO);
-        match self.cache.get_value_or_guard(&RowKey::from_slice(row), timeout) {
+        match self.cache.get_value_or_guard(&RowKey::from(row), timeout) {
             GuardResult::Value(CachedRow(value)) => Ok(Some(value)),
             GuardResult::Timeout => Ok(self.read(row, None)?.map(Bytes::from)),
             GuardResult::Guard(guard) => {
@@ -579,7 +579,7 @@ impl State for LevelDbState {
         self.count_changes(&batch);
         self.put(&batch, false)?;
         for (row, value) in batch.changes {
-            let row = RowKey::from_slice(&row);
+            let row = RowKey::from(&row[..]);
             match value {
                 // A row that was just written is likely to be accessed again soon.
                 Some(value) => {
@@ -921,8 +921,7 @@ mod tests {
         let context = LevelDbContext { cache_size: 64 << 10, ..leveldb_context() };
         let state = LevelDbState::open(&dir.path().join("db"), true, &context).unwrap();
         for length in [1, 1 << 20] {
-            let GuardResult::Guard(guard) =
-                state.cache.get_value_or_guard(&RowKey::from_slice(&b"a"[..]), None)
+            let GuardResult::Guard(guard) = state.cache.get_value_or_guard(&RowKey::from(&b"a"[..]), None)
             else {
                 panic!("the row is already cached")
             };

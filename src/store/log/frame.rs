@@ -202,12 +202,12 @@ impl Header {
 pub(super) fn encode(buffer: &mut Vec<u8>, salt: Salt, meta: &FrameMeta) -> io::Result<()> {
     buffer.clear();
     buffer.resize(HEADER_SIZE, 0);
-    postcard::to_io(meta, &mut *buffer).map_err(io::Error::other)?;
+    postcard::serialize_with_flavor(meta, &mut *buffer).map_err(io::Error::other)?;
     let meta_end = buffer.len();
     let length = data_length(&meta.entries) as u32;
     let numbers = [(meta_end - HEADER_SIZE) as u32, length, crc32c::crc32c(&buffer[HEADER_SIZE..])];
-    for (number, field) in numbers.into_iter().zip(buffer[TAG_SIZE..HEADER_SIZE].chunks_exact_mut(4)) {
-        field.copy_from_slice(&number.to_le_bytes());
+    for (number, field) in numbers.into_iter().zip(buffer[TAG_SIZE..HEADER_SIZE].as_chunks_mut().0) {
+        *field = number.to_le_bytes();
     }
     let tag = tag(salt, &buffer[TAG_SIZE..HEADER_SIZE]);
     buffer[..TAG_SIZE].copy_from_slice(&tag);

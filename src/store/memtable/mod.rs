@@ -451,7 +451,7 @@ impl View for MemtableView {
 /// The changes in a view's tables, in scan order. If a row is in both tables, the newer table wins.
 struct BufferedRows<'a> {
     /// One cursor per table, newest table first.
-    cursors: SmallVec<[TableCursor<'a>; 2]>,
+    cursors: SmallVec<TableCursor<'a>, 2>,
     /// The number of deleted rows that the scan has skipped.
     tombstones: usize,
 }
@@ -465,7 +465,7 @@ impl BufferedRows<'_> {
     fn advance(&mut self) {
         let current = self.current().map(|(row, _)| row);
         let is_current = |cursor: &TableCursor<'_>| cursor.current().map(|(row, _)| row) == current;
-        let at_current: SmallVec<[bool; 2]> = self.cursors.iter().map(is_current).collect();
+        let at_current: SmallVec<bool, 2> = self.cursors.iter().map(is_current).collect();
         for (cursor, _) in self.cursors.iter_mut().zip(at_current).filter(|(_, at_current)| *at_current) {
             cursor.advance();
         }

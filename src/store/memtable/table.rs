@@ -78,11 +78,11 @@ fn size_of_key(row: &[u8]) -> usize {
 impl Rows {
     fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
         if value.is_none() {
-            self.deletions.push_back((self.sequence, RowKey::from_slice(row)));
+            self.deletions.push_back((self.sequence, RowKey::from(row)));
         }
         let mut version = Version { sequence: self.sequence, value, previous: None };
         self.size += version.size();
-        match self.latest.entry(RowKey::from_slice(row)) {
+        match self.latest.entry(RowKey::from(row)) {
             Entry::Occupied(mut entry) => {
                 version.previous = Some(self.freed.wrapping_add(self.superseded.len() as u32));
                 self.superseded.push_back((self.sequence, entry.insert(version)));
@@ -90,7 +90,7 @@ impl Rows {
             Entry::Vacant(entry) => {
                 entry.insert(version);
                 self.size += ROW_OVERHEAD + row.len();
-                self.record_change(RowKey::from_slice(row));
+                self.record_change(RowKey::from(row));
             }
         }
     }

@@ -495,7 +495,7 @@ pub(super) mod tests {
             timeline.segments[3].pending = pending[1];
             timeline.set_aside_premature();
             let catalog = catalog([(SOURCE, timeline)]);
-            assert_eq!(catalog.periods(&SlotSet::all()), [51..=200]);
+            assert_eq!(catalog.periods(&SlotSet::all()), [RangeInclusive::new(51, 200)]);
             assert_eq!(catalog.ends_with(&catalog.chains()[0]), is_whole);
             assert_eq!(catalog.problems.is_empty(), is_whole);
         }
@@ -517,7 +517,7 @@ pub(super) mod tests {
             }));
             target.handovers.push(Handover { index: 25, time: 250, migration: 1, slots: moved.clone() });
             let catalog = catalog([(SOURCE, source), (TARGET, target)]);
-            assert_eq!(catalog.periods(&SlotSet::all()), [1..=500]);
+            assert_eq!(catalog.periods(&SlotSet::all()), [RangeInclusive::new(1, 500)]);
             let owner = |time| {
                 plan(&catalog.chains(), time, &moved).map(|cuts| (cuts[0].chain.timeline, cuts[0].min_index))
             };

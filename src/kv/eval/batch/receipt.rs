@@ -78,7 +78,7 @@ impl Receipt {
             return receipts::store(txn, self.id, self.database, Some(results.into()), false);
         }
         // The write must not fail for the sake of a failover that may never come.
-        let bytes = postcard::experimental::serialized_size(outcome).map_err(encoding_error)?;
+        let bytes = postcard::serialized_size(outcome).map_err(encoding_error)?;
         let bytes = (results.len() + bytes) as u64 + outcome.chunked_bytes();
         if !has_disk_space() || !txn.can_write(bytes, OVERHEAD_BYTES)? {
             return receipts::store(txn, self.id, self.database, None, self.is_stored);

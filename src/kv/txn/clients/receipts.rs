@@ -58,7 +58,7 @@ pub fn decode_results(reply: &Reply) -> Result<Vec<Result<Outcome>>> {
 
 /// Appends a result to those of a receipt. It must not refer to any rows.
 pub fn encode_result(result: Result<&Outcome, &Error>, encoded: &mut Vec<u8>) -> Result<()> {
-    postcard::to_io(&result, encoded).map(drop).map_err(encoding_error)
+    postcard::serialize_with_flavor(&result, encoded).map(drop).map_err(encoding_error)
 }
 
 /// Stores the receipt `id`, without its results if they are `None`. `is_update` says whether this request has stored

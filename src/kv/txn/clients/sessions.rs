@@ -62,7 +62,7 @@ impl SessionRecord {
     }
 
     pub fn save(&self, txn: &mut Txn<'_>, id: &SessionId) -> Result<(), Failure> {
-        txn.put(&keys::session(id), &postcard::to_allocvec(self).map_err(encoding_error)?)
+        txn.put(&keys::session(id), &postcard::to_vec(self).map_err(encoding_error)?)
     }
 }
 

@@ -18,6 +18,7 @@ mod trees;
 use super::Txn;
 use super::overlay::PageLogging;
 use super::records::KeyEntry;
+use crate::encoding::codec::EncodeError;
 use crate::encoding::codec::{self, Blob};
 use crate::kv::model::entry::{Change, encoding_error};
 use crate::kv::model::{CommandError, Failure, Key, NotifyFlags, Reply, malformed};
@@ -46,7 +47,7 @@ pub trait HeaderEncoding: Sized {
     fn decode_header(header: &Bytes) -> Option<(Layout, Self)>;
 
     /// Appends the state to an encoded [`Layout`].
-    fn append_to(&self, header: Vec<u8>) -> postcard::Result<Vec<u8>>;
+    fn append_to(&self, header: Vec<u8>) -> Result<Vec<u8>, EncodeError>;
 }
 
 impl<S: Serialize + DeserializeOwned> HeaderEncoding for S {
@@ -55,7 +56,7 @@ impl<S: Serialize + DeserializeOwned> HeaderEncoding for S {
         codec::decode(header).ok()
     }
 
-    fn append_to(&self, header: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    fn append_to(&self, header: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
         codec::encode_into(self, header)
     }
 }

@@ -4,6 +4,7 @@
 //! length. Most commands need one or two fields, so they are searched and changed in this form.
 
 use super::{Collection, HeaderEncoding, HeaderState, Layout};
+use crate::encoding::codec::EncodeError;
 use crate::encoding::codec::{self, Blob};
 use crate::store::record::ValueType;
 use bytes::Bytes;
@@ -60,7 +61,7 @@ fn string_at(encoded: &[u8], offset: usize) -> Option<Range<usize>> {
 
 fn append_string(encoded: &mut Vec<u8>, string: &[u8]) {
     // Appending bytes to a vector cannot fail.
-    let _ = postcard::to_io(serde_bytes::Bytes::new(string), encoded);
+    let _ = postcard::serialize_with_flavor(serde_bytes::Bytes::new(string), encoded);
 }
 
 impl<const IS_SET: bool> Packed<IS_SET> {
@@ -161,7 +162,7 @@ impl<const IS_SET: bool> HeaderEncoding for Packed<IS_SET> {
         Some((layout, Packed { len, size, stored: header.slice_ref(&encoded[..end]), changed: None }))
     }
 
-    fn append_to(&self, header: Vec<u8>) -> postcard::Result<Vec<u8>> {
+    fn append_to(&self, header: Vec<u8>) -> Result<Vec<u8>, EncodeError> {
         let mut header = codec::encode_into(&self.len, header)?;
         header.extend_from_slice(self.encoded());
         Ok(header)

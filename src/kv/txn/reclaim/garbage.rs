@@ -57,7 +57,7 @@ impl Garbage {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>> {
-        postcard::to_allocvec(self).map_err(encoding_error)
+        postcard::to_vec(self).map_err(encoding_error)
     }
 
     /// Returns what the row adds to the count of its database. Even a row without data counts.

@@ -146,7 +146,7 @@ impl Upload {
     }
 
     pub fn encode(&self) -> Result<Vec<u8>> {
-        postcard::to_allocvec(self).map_err(encoding_error)
+        postcard::to_vec(self).map_err(encoding_error)
     }
 
     pub fn has(&self, number: u32) -> bool {

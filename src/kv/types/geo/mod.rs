@@ -12,7 +12,6 @@ use crate::kv::model::number::parse_double;
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply};
 use crate::kv::txn::Txn;
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::ControlFlow;
 
 const READ: &str = "readonly";
@@ -97,11 +96,11 @@ impl GeoCommand {
     pub(crate) fn keys(&self) -> Keys<'_> {
         match self {
             Self::Positions { key, .. } | Self::Hashes { key, .. } | Self::Distance { key, .. } => {
-                smallvec![key]
+                [key].into()
             }
             Self::Search(search) => match &search.output {
-                GeoOutput::Members { .. } => smallvec![&search.key],
-                GeoOutput::Store { key, .. } => smallvec![&search.key, key],
+                GeoOutput::Members { .. } => [&search.key].into(),
+                GeoOutput::Store { key, .. } => [&search.key, key].into(),
             },
         }
     }

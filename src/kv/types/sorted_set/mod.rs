@@ -24,7 +24,6 @@ use crate::kv::txn::collection::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions
 use crate::kv::txn::{KeyEntry, Txn};
 use range::{By, parse_interval, parse_range_query};
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::ControlFlow;
 
 const READ: &str = "readonly fast";
@@ -270,9 +269,9 @@ impl SortedSetCommand {
             | Self::Count { key, .. }
             | Self::Range { key, .. }
             | Self::Random { key, .. }
-            | Self::Scan { key, .. } => smallvec![key],
+            | Self::Scan { key, .. } => [key].into(),
             Self::PopFirst { keys, .. } => keys.iter().collect(),
-            Self::StoreRange { destination, source, .. } => smallvec![destination, source],
+            Self::StoreRange { destination, source, .. } => [destination, source].into(),
             Self::Combine { combination, output } => {
                 let destination = if let Ok(Output::Store(key)) = output { Some(key) } else { None };
                 destination.into_iter().chain(combination.inputs.iter().map(|(key, _)| key)).collect()

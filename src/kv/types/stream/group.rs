@@ -159,7 +159,7 @@ impl Group {
     }
 
     fn prefix(&self, tag: u8) -> TreeKey {
-        let mut prefix = with_number(TreeKey::from_slice(&[GROUP_CONTENTS]), self.state.number);
+        let mut prefix = with_number(TreeKey::from([GROUP_CONTENTS]), self.state.number);
         prefix.push(tag);
         prefix
     }

@@ -10,7 +10,7 @@ use std::fmt;
 use std::ops::{Range, RangeInclusive};
 
 /// The key of an element in the tree of a stream.
-pub(super) type TreeKey = SmallVec<[u8; 32]>;
+pub(super) type TreeKey = SmallVec<u8, 32>;
 
 /// The ID of a stream entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -57,7 +57,7 @@ impl StreamId {
 
     /// Returns the key that consists of `prefix` and this ID.
     pub(super) fn key(self, prefix: &[u8]) -> TreeKey {
-        with_number(with_number(TreeKey::from_slice(prefix), self.ms), self.sequence)
+        with_number(with_number(TreeKey::from(prefix), self.ms), self.sequence)
     }
 
     /// Decodes the ID that follows the first `prefix_len` bytes of `key`.
@@ -80,7 +80,7 @@ impl fmt::Display for StreamId {
 pub(super) fn with_number(mut key: TreeKey, number: u64) -> TreeKey {
     let significant = &number.to_be_bytes()[number.leading_zeros() as usize / 8..];
     key.push(significant.len() as u8);
-    key.extend_from_slice(significant);
+    key.extend(significant);
     key
 }
 

@@ -43,7 +43,6 @@ use group::Group;
 use id::{parse_id, parse_ids};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use smallvec::smallvec;
 use std::ops::RangeInclusive;
 
 const NO_SUCH_KEY: CommandError = CommandError::new("ERR no such key");
@@ -216,7 +215,7 @@ impl StreamCommand {
             | Self::Pending(key, ..)
             | Self::Claim(key, ..)
             | Self::AutoClaim(key, ..)
-            | Self::Info(key, _) => smallvec![key],
+            | Self::Info(key, _) => [key].into(),
             Self::Read(read) => read.streams.iter().map(|(key, _)| key).collect(),
         }
     }

@@ -71,7 +71,7 @@ impl PeerTransport for Disconnected {
         std::thread::sleep(Duration::from_millis(1));
         let row = self.0.fetch_add(1, Ordering::Relaxed).to_be_bytes().to_vec();
         let chunk = (false, 0u64, vec![([&[4][..], &row].concat(), Vec::<u8>::new())]);
-        Ok(envelope::seal(postcard::to_extend(&chunk, vec![2]).unwrap()).into())
+        Ok(envelope::seal(postcard::serialize_with_flavor(&chunk, vec![2]).unwrap()).into())
     }
 
     fn fetch_row(&self, _from: u64, _envelope: Bytes) -> Result<Bytes> {

@@ -141,9 +141,8 @@ fn time(_: &mut Session, _: &Args<'_>) -> CommandResult {
 async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
     let mut notifications = None;
     let mut slow_log = Vec::new();
-    for pair in args.rest(2).chunks_exact(2) {
-        let name = excerpt(&pair[0]).to_ascii_lowercase();
-        let value = &pair[1];
+    for [name, value] in args.rest(2).as_chunks().0 {
+        let name = excerpt(name).to_ascii_lowercase();
         if name == NOTIFICATIONS_SETTING {
             notifications = Some(NotifyFlags::parse(value).ok_or_else(|| {
                 format!(

@@ -66,7 +66,7 @@ pub(super) struct Pipeline {
     /// One for each request that has not been answered, whether or not it is in flight.
     pending_replies: VecDeque<PendingReply>,
     /// The batches in flight, the oldest first.
-    batches: SmallVec<[SubmittedBatch; 3]>,
+    batches: SmallVec<SubmittedBatch, 3>,
     /// Those that have not been submitted yet.
     transactions: Vec<Transaction>,
     /// The scripts whose sources count toward the size of `transactions`.
