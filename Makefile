@@ -54,6 +54,7 @@ test-all:
 check:
 	@scripts/setup
 	$(CARGO) fmt --all --check
+	scripts/lint
 	$(CARGO) test --locked --quiet --package catstore-lints
 	$(CARGO) clippy --locked --workspace --all-targets --test torture -- -D warnings
 	$(CARGO) clippy --locked --lib --no-default-features -- -D warnings

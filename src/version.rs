@@ -12,7 +12,10 @@
 //!
 //! "Changing a format" in CONTRIBUTING.md says how to add one. Lower numbers were never released.
 
-/// The oldest version that this build supports. A new data directory has it.
+/// The oldest version that this build supports. A data directory has it until it belongs to a cluster.
 pub const OLDEST_VERSION: u32 = 21;
 /// The newest version that this build supports.
-pub const NEWEST_VERSION: u32 = 21;
+pub const NEWEST_VERSION: u32 = 22;
+
+/// The version from which voters tell each other their terms, to confirm reads.
+pub const TERM_QUESTIONS: u32 = 22;

@@ -21,6 +21,11 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # `make check` lints the files that were added after the first release.
+          fetch-depth: 0
+      - uses: actions/setup-node@v5
+        with:
+          node-version: 26
       - name: Install Rust
         run: |
           rustup toolchain install stable --profile minimal --component clippy,rustfmt

@@ -136,7 +136,10 @@ impl DataDir {
         let format = format.min(NEWEST_VERSION);
         if format > self.identity.format {
             self.save_identity(Identity { format, ..self.identity.clone() })?;
-            log::info!("{} now has format {format}, which older releases cannot open", self.path.display());
+            if self.is_bootstrapped() {
+                let path = self.path.display();
+                log::info!("{path} now has format {format}, which older releases cannot open");
+            }
         }
         Ok(self.identity.format)
     }

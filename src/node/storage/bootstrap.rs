@@ -10,6 +10,7 @@ use crate::kv;
 use crate::store::data_dir::DataDir;
 use crate::store::identity::{self, FIRST_INCARNATION, Identity};
 use crate::store::{verify_checksummed, write_checksummed};
+use crate::version::NEWEST_VERSION;
 use raft::eraftpb::ConfState;
 use std::path::Path;
 
@@ -25,7 +26,7 @@ const FIRST_MASTER: u32 = 0;
 /// # Errors
 ///
 /// Returns [`ErrorCode::Conflict`] if a master recovery into `dir`, or a join, was interrupted.
-pub fn bootstrap_master(dir: &mut DataDir, address: &str, base: Topology, cache: usize) -> Result<()> {
+pub fn bootstrap_master(dir: &mut DataDir, address: &str, mut base: Topology, cache: usize) -> Result<()> {
     if dir.is_bootstrapped() {
         return Ok(());
     }
@@ -41,6 +42,11 @@ pub fn bootstrap_master(dir: &mut DataDir, address: &str, base: Topology, cache:
         let cluster = Some(base.cluster.clone());
         let index = Some(FIRST_MASTER);
         dir.save_identity(Identity { cluster, index, ..dir.identity().clone() })?;
+    }
+    // A new cluster has no older node to wait for. A copy keeps the version of its original.
+    if base.cluster_version == 0 {
+        base.cluster_version = dir.raise_format(NEWEST_VERSION)?;
+        base.supported_version = base.cluster_version;
     }
     let topology = Topology {
         cluster: dir.identity().cluster.clone().unwrap_or_default(),

@@ -1,9 +1,8 @@
 //! Nodes are upgraded one at a time under load. After each step, every data type is written and read through
 //! every node, so that old and new nodes forward to each other.
 //!
-//! `make qualify SUITES=upgrade` sets `CATSTORE_NEXT_BIN` to a build with the next cluster version, and
-//! `CATSTORE_PREVIOUS_BIN` to the previous release if there is one. Without them, this tests a rolling
-//! restart.
+//! `make qualify SUITES=upgrade` runs these tests twice: with `CATSTORE_PREVIOUS_BIN` set to the last release, and with
+//! `CATSTORE_NEXT_BIN` set to a build with the next cluster version. Without either, they test a rolling restart.
 
 use catstore_client::Client;
 use catstore_harness::background::Background;
@@ -17,6 +16,12 @@ use rustix::process::Signal;
 /// Returns the old and the new program.
 fn programs() -> [String; 2] {
     ["CATSTORE_PREVIOUS_BIN", "CATSTORE_NEXT_BIN"].map(|name| std::env::var(name).unwrap_or(binary().into()))
+}
+
+/// Returns whether the new program has a higher cluster version than the old one.
+fn is_newer() -> bool {
+    let [old, new] = programs();
+    old != new
 }
 
 fn cluster_version(node: &Node) -> u64 {
@@ -147,9 +152,8 @@ fn sole_worker_can_be_upgraded_by_replacing_it() {
     first.signal(Signal::STOP);
     catstore_harness::sleep_ms(2500);
     first.signal(Signal::CONT);
-    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
     wait_until("the successor has taken over", || {
-        let has_risen = !is_newer || cluster_version(&master) > version;
+        let has_risen = !is_newer() || cluster_version(&master) > version;
         (has_risen && env.run_at(&master, &["status", "--check"]).code == 0).then_some(())
     });
     second.assert_value("key", "value");
@@ -170,7 +174,7 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     servers.iter_mut().for_each(Node::wait_ready);
     let mut group = Fleet::of(servers, env);
     let version = cluster_version(&group.members[0]);
-    let is_newer = std::env::var("CATSTORE_NEXT_BIN").is_ok();
+    let has_new_setting = std::env::var("CATSTORE_NEXT_BIN").is_ok();
     let repository = group.env.path("repository").to_str().unwrap().to_owned();
     group.members[0].put("archived", "by the old build");
     archive(&group.env, &old, &group.members[0], &repository);
@@ -201,12 +205,12 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
         });
         group.members.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
         // The third server is the last to be upgraded.
-        if is_newer && index != 2 {
+        if has_new_setting && index != 2 {
             assert!(group.members.iter().all(|server| set_new_setting(server) >= 400));
         }
     }
     wait_until("the cluster version has risen", || {
-        (!is_newer || group.members.iter().all(|server| cluster_version(server) > version)).then_some(())
+        (!is_newer() || group.members.iter().all(|server| cluster_version(server) > version)).then_some(())
     });
     workload.wait_for_progress(100);
     group.members.iter().zip(&mut counts).for_each(|(server, count)| extend_collections(server, count));
@@ -219,7 +223,7 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
 
     let server = &mut group.members[1];
     server.kill();
-    if is_newer {
+    if is_newer() {
         let contents =
             || list_files(&server.data).into_iter().map(|path| (std::fs::read(&path).unwrap(), path));
         let before: Vec<_> = contents().collect();
@@ -228,7 +232,7 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     }
     server.restart();
     server.assert_value("count", increments.to_string());
-    if is_newer {
+    if has_new_setting {
         assert_eq!(set_new_setting(server), 200);
         let mut numbers = 0..;
         wait_until("the new setting is enforced", || {
