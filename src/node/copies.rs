@@ -76,9 +76,7 @@ pub(super) async fn own_progress(node: &Node, group: u32, deadline: Instant) -> 
     if node.group() != Some(group) || !matches!(replica.leader(), Leader::Local) {
         return None;
     }
-    if replica.leased_snapshot().ok()?.is_none() {
-        replica.confirmed_snapshot(deadline).await.ok()?;
-    }
+    replica.confirmed_snapshot(deadline).await.ok()?;
     let stats = replica.stats();
     Some(LogProgress { applied: stats.applied, synced_by_followers: stats.synced_by_followers })
 }

@@ -141,8 +141,7 @@ pub enum Effort {
 pub struct Proposal {
     /// The payload of the log entry. It may be empty if `must_log` is false.
     pub payload: Vec<u8>,
-    /// Whether the responses depend on `payload` being committed. If not, a leader with a valid lease skips
-    /// the log.
+    /// Whether the responses depend on `payload` being committed. If not, the leader skips the log.
     pub must_log: bool,
     /// Whether the next batch may be evaluated before this one is applied. See [`StateMachine::look_ahead`].
     pub may_look_ahead: bool,

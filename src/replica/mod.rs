@@ -83,6 +83,7 @@ pub use raft::accounts::TimeShare;
 pub use raft::clock::GroupTime;
 pub use raft::core::MAX_ELECTION_MS;
 pub use raft::history::HistoryLimits;
+pub use raft::mandate::{Mandate, TermAnswer};
 pub use raft::member::BUSY_GRACE_MS;
 pub use raft::outputs::Probation;
 pub use raft::space::DiskAdmission;

@@ -3,8 +3,9 @@
 use crate::access::Tenant;
 use crate::encoding::codec::Blob;
 use crate::kv::{ChunkedValue, Key, Reply, Request, Response, Selection};
+use crate::replica::TermAnswer;
 use crate::rpc::{Channel, Endpoint, Method};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 use std::ops::Range;
 
 /// Executes transactions on a member of a group.
@@ -17,6 +18,14 @@ pub(super) struct ExecuteRequest {
     /// Whether a member that is not the leader should relay the request to the leader.
     pub relay: bool,
     pub request: Request,
+    /// The term of the sender when it sent this message, if it is a member of the group.
+    #[serde(deserialize_with = "absent_before_version_22")]
+    pub answer: Option<TermAnswer>,
+}
+
+/// A message of cluster version 21 ends before the field, and a node of that version ignores it.
+fn absent_before_version_22<'de, D: Deserializer<'de>>(field: D) -> Result<Option<TermAnswer>, D::Error> {
+    Ok(Option::deserialize(field).unwrap_or_default())
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -59,6 +68,16 @@ impl Endpoint for ExecuteLarge {
     const CHANNEL: Channel = Channel::ForwardLarge;
     type Request = ExecuteRequest;
     type Response = ExecuteResponse;
+}
+
+/// Asks a worker for its term. A leader forwards next to nothing to its followers, so the question waits behind nothing.
+pub(super) struct AskTerm;
+
+impl Endpoint for AskTerm {
+    const METHOD: Method = Method::AskTerm;
+    const CHANNEL: Channel = Channel::Forward;
+    type Request = ();
+    type Response = Option<TermAnswer>;
 }
 
 /// A read under the lease of an earlier [`ExecuteResponse`], which it renews.

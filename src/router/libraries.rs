@@ -50,9 +50,9 @@ impl Router {
 
     /// Returns the catalogs whose home this node leads, and that other groups may lack. After a change of the
     /// topology, that includes the settled ones, because a group may have been promoted from an old replica.
-    /// This reads from the disk. Returns `None` if this node leads no group.
+    /// Blocks. Returns `None` if this node leads no group.
     pub fn catalogs_to_repair(&self, is_topology_new: bool) -> Option<Vec<LibraryOwner>> {
-        let snapshot = self.leading_replica()?.snapshot().ok()?;
+        let snapshot = self.leading_replica()?.confirmed_snapshot_blocking(Instant::now() + DEFAULT_TIMEOUT).ok()?;
         let slots = &snapshot.published.slots;
         let mut owners = Vec::new();
         for owner in SPREAD_OWNERS {

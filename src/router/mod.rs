@@ -16,7 +16,7 @@
 //! |---|---|
 //! | `dispatcher` | Decides where a transaction goes, and whether to retry it |
 //! | `pipeline` | Performs the dispatcher's attempts, here or on another node, and overlaps the batches of a connection |
-//! | `local` | Executes an attempt on this node's replica |
+//! | `local` | Executes an attempt on this node's replica, and confirms its leadership for a read |
 //! | `scripts` | Caches and compiles scripts, and runs those that only read |
 //! | `libraries` | Copies the libraries of functions to all groups |
 //! | `streaming` | Moves values and replies that are too large to hold in memory |

@@ -4,10 +4,11 @@ use super::dispatcher::lane::FAILOVER_TIMEOUT;
 use super::dispatcher::routes::address_of;
 use super::dispatcher::{AttemptResult, PortionLimits, REPLY_MARGIN};
 use super::endpoints::{
-    Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReadPiece, ReleasePins,
+    AskTerm, Execute, ExecuteRequest, ExecuteResponse, LookUpCursor, ReadChunk, ReadPiece, ReleasePins,
 };
 use super::errors::moved;
 use super::local::charge_response;
+use super::local::confirm::Proof;
 use super::pipeline::reserve_waiting;
 use super::{Router, leadership};
 use crate::access::Role;
@@ -23,7 +24,7 @@ use std::time::Duration;
 const MAX_INLINE_REPLY_BYTES: usize = 4 << 20;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `ReadChunk`, `ReadPiece`, `ReleasePins` or `LookUpCursor`.
+    /// Handles a request with the method `Execute`, `AskTerm`, `ReadChunk`, `ReadPiece`, `ReleasePins` or `LookUpCursor`.
     ///
     /// # Errors
     ///
@@ -33,6 +34,7 @@ impl Router {
         let deadline = request.deadline - REPLY_MARGIN;
         match request.method {
             Method::Execute => self.serve_execute(request, deadline).await,
+            Method::AskTerm => Ok(rpc::RpcReply::new::<AskTerm>(&self.replica()?.term_answer())),
             Method::ReadChunk => Box::pin(self.reader.serve_chunk(request.decode::<ReadChunk>()?)).await,
             Method::ReadPiece => Box::pin(self.reader.serve_piece(request.decode::<ReadPiece>()?)).await,
             Method::ReleasePins => {
@@ -48,7 +50,7 @@ impl Router {
 
     async fn serve_execute(&self, frame: rpc::RpcRequest, deadline: Instant) -> Result<rpc::RpcReply> {
         // Decode and check the request, and charge its memory to its tenant.
-        let ExecuteRequest { group, relay, mut request } = frame.decode::<Execute>()?;
+        let ExecuteRequest { group, relay, mut request, answer } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
         let tenant = request.caller.tenant();
         let is_read_only = request.is_read_only();
@@ -78,9 +80,10 @@ impl Router {
             _ => {
                 // Any member may serve a stale read, and a waiter is released when its leader is deposed.
                 let needs_leadership = !request.stale && request.as_blocking().is_none();
+                let proof = answer.map_or(Proof::Missing, Proof::Answer);
                 let response = tokio::select! {
                     biased;
-                    response = self.execute_locally(&replica, request.into(), deadline) => response?,
+                    response = self.execute_locally(&replica, request.into(), proof, deadline) => response?,
                     error = leadership_lost(&replica), if needs_leadership => return Err(error),
                 };
                 AttemptResult::Executed { response, leader: None }
@@ -131,8 +134,8 @@ impl Router {
             }
         };
         let max_silence = if request.as_blocking().is_some() { Duration::MAX } else { FAILOVER_TIMEOUT };
-        let request = ExecuteRequest { group, relay: false, request };
-        match self.execute_remotely((leader, address), &request, deadline, max_silence).await {
+        let mut request = ExecuteRequest { group, relay: false, request, answer: None };
+        match self.execute_remotely((leader, address), &mut request, deadline, max_silence).await {
             AttemptResult::Executed { response, .. } => {
                 AttemptResult::Executed { response, leader: Some(leader) }
             }

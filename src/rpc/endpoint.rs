@@ -136,6 +136,8 @@ pub enum Method {
     Copies,
     /// Asks a worker for a newer topology.
     NewerTopology,
+    /// Asks a worker for its term, to confirm a read. Since cluster version 22.
+    AskTerm,
 }
 
 impl Method {
@@ -167,6 +169,7 @@ impl Method {
         Method::Ask,
         Method::Copies,
         Method::NewerTopology,
+        Method::AskTerm,
     ];
 }
 

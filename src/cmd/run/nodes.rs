@@ -133,8 +133,9 @@ struct StoreArgs {
     /// Directory that `/put_file` may read from [default: the current directory, if listening on loopback]
     #[arg(long, value_name = "DIR", env = "CATSTORE_FILES")]
     files: Option<PathBuf>,
-    /// How a leader confirms its leadership for a read: with a lease, or by contacting a quorum each time
-    #[arg(long, value_name = "lease|quorum", env = "CATSTORE_READS", default_value = "lease")]
+    /// How a leader confirms its leadership for a read: by asking a quorum, or with a lease. A lease saves a round trip,
+    /// but returns old values after the machine was paused
+    #[arg(long, value_name = "quorum|lease", env = "CATSTORE_READS", default_value = "quorum")]
     #[arg(value_parser = ["lease", "quorum"], hide_possible_values = true)]
     reads: String,
     /// Maximum size of a value
@@ -423,8 +424,8 @@ mod tests {
         let node = options("3001 --data x --max-value 1m --clone 0 --cache 1m --threads 2", None).unwrap();
         let worker = node.worker.unwrap();
         assert_eq!((worker.max_value, worker.clone, node.cache), (1 << 20, Some(0), 1 << 20));
-        assert!(node.data.is_absolute() && !worker.quorum_reads);
-        assert!(options("3001 --data /x --reads quorum", None).unwrap().worker.unwrap().quorum_reads);
+        assert!(node.data.is_absolute() && worker.quorum_reads);
+        assert!(!options("3001 --data /x --reads lease", None).unwrap().worker.unwrap().quorum_reads);
         assert_eq!((parse_index(""), parse_index(" 3 ")), (Ok(None), Ok(Some(3))));
         assert!(parse_index("-1").is_err());
     }

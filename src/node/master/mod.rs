@@ -115,7 +115,7 @@ impl Master {
         let replica = ReplicaOptions {
             cache: shared.options.master_cache(),
             transport: transport.clone(),
-            quorum_reads: false,
+            quorum_reads: true,
             reserve: options.reserve,
             history: HistoryLimits::NONE,
         };

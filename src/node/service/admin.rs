@@ -499,10 +499,7 @@ async fn begin_backup(
     if node.group() != Some(group) || replica.leader() != Leader::Local {
         return Err(not_leader_error());
     }
-    let snapshot = match replica.leased_snapshot()? {
-        Some(snapshot) => snapshot,
-        None => replica.confirmed_snapshot(deadline).await?,
-    };
+    let snapshot = replica.confirmed_snapshot(deadline).await?;
     let id = random_u64()?;
     let view = blocking(move || export::begin(&replica, &snapshot, id, is_for_client)).await?;
     json(&BackupView { node: node.address().to_owned(), ..view })

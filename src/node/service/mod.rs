@@ -157,6 +157,7 @@ impl rpc::Service for Service<'_> {
             | Method::ReadChunk
             | Method::ReadPiece
             | Method::ReleasePins
+            | Method::AskTerm
             | Method::Cursor => node.router.serve(request).await,
             // Boxed to keep the future small for the frequent methods above.
             Method::Changes => Box::pin(node.push.serve_changes(request)).await,

@@ -154,12 +154,7 @@ impl<'a> MigrationDriver<'a> {
     fn new(router: &'a Router, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
         let replica = worker.store.replica().ok()?;
         let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
-        // There is no lease during a membership change.
-        let snapshot = if replica.has_lease() {
-            replica.snapshot().ok()?
-        } else {
-            replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?
-        };
+        let snapshot = replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?;
         Some(MigrationDriver { router, worker, origin, replica, term, snapshot, view: worker.shared.view() })
     }
 

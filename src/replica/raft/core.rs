@@ -9,12 +9,14 @@
 //! - The *promise*: a member neither votes nor campaigns for [`PROMISE_MS`] after it has heard from the
 //!   leader, or after it has started.
 //! - The *lease*, which relies on the promise: if a quorum confirms a round of heartbeats sent at *t*, the
-//!   leader may serve reads locally until *t* + [`LEASE_MS`] (Ongaro's dissertation, section 6.4.1).
+//!   leader has no successor before *t* + [`LEASE_MS`] (Ongaro's dissertation, section 6.4.1). That fails if the
+//!   leader's clock stops, so it is a hint for routing and health. Only `--reads lease` serves reads under it.
 //!
 //! `now` is always in milliseconds, on a monotonic clock that keeps running while the machine is suspended.
 
 use super::change::conf_change;
 use super::lease::Lease;
+use super::mandate::{Mandate, TermAnswer};
 use super::storage::LogStorage;
 use crate::api::RaftRole;
 use crate::cluster::membership::{CurrentMembership, MembershipChange, PeerProgress};
@@ -79,6 +81,22 @@ pub struct Status {
     pub leader: u64,
     /// When the lease expires: 0 if there is none, `u64::MAX` for a sole voter.
     pub lease: u64,
+    /// Whether this member is a leader that has applied an entry of its term, and whose voters are not changing.
+    pub is_settled: bool,
+    /// Whether `term` may confirm a read. See [`Member::status`](super::member::Member::status).
+    pub answers: bool,
+}
+
+impl Status {
+    /// Returns what the member with this status and the Raft ID `member` says if it is asked for its term.
+    pub fn answer(&self, member: u64) -> Option<TermAnswer> {
+        self.answers.then_some(TermAnswer { member, term: self.term })
+    }
+
+    /// Returns whether `mandate` still holds for the leader with this status.
+    pub fn upholds(&self, mandate: &Mandate) -> bool {
+        self.is_settled && self.answers && self.term == mandate.term
+    }
 }
 
 /// Pending work. The caller must send `messages`, install `snapshot`, and then call [`Core::write`].
@@ -656,19 +674,15 @@ impl<L: RaftLog> Core<L> {
     /// Returns the current role, term, leader and lease.
     pub fn status(&self) -> Status {
         let raft = &self.node.raft;
-        Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease: self.lease_until() }
-    }
-
-    fn lease_until(&self) -> u64 {
-        let raft = &self.node.raft;
-        let settled = raft.state == StateRole::Leader
-            && self.applied.term == raft.term
+        let is_settled = self.has_caught_up()
             && self.membership.voters_outgoing.is_empty()
             && self.membership.voters.contains(&raft.id);
-        if !settled {
-            return 0;
-        }
-        if self.is_sole_voter() { u64::MAX } else { self.lease.until(raft.term) }
+        let lease = match is_settled {
+            false => 0,
+            true if self.is_sole_voter() => u64::MAX,
+            true => self.lease.until(raft.term),
+        };
+        Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease, is_settled, answers: false }
     }
 
     fn role(&self) -> RaftRole {

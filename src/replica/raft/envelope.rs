@@ -62,8 +62,8 @@ pub struct Header {
     pub fetching: Option<u64>,
     /// See [`super::core::Core::leads_quorum`].
     pub leads_quorum: bool,
-    /// Whether the sender is the leader and holds its lease, so that no later leader can have been elected.
-    pub holds_lease: bool,
+    /// Whether the sender is the leader, and a quorum has confirmed that since the recipient's session began.
+    pub is_confirmed: bool,
     /// Whether the configuration of the sender has several voters.
     pub is_replicated: bool,
     pub health: Health,

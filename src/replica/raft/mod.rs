@@ -11,6 +11,7 @@ pub mod handover;
 pub mod history;
 pub mod lease;
 mod lineage;
+pub mod mandate;
 pub mod member;
 pub mod outputs;
 pub mod queue;

@@ -101,7 +101,7 @@ impl MemberConfig {
             memtable_bytes: scale_to_memory(MEMTABLE_BYTES),
             runs: RunLimits::default(),
             spawn: |work| spawn("index", work),
-            quorum_reads: false,
+            quorum_reads: true,
             queue: QueueLimits::default(),
         }
     }

@@ -11,6 +11,7 @@ use crate::replica::machine::{Snapshot, StateMachine};
 use crate::replica::raft::accounts::TimeShare;
 use crate::replica::raft::core::Status;
 use crate::replica::raft::handover::Health;
+use crate::replica::raft::mandate::Mandate;
 use crate::replica::raft::queue::QueueLimits;
 use crate::replica::raft::snapshot::Offer;
 use crate::store::state::State;
@@ -120,6 +121,8 @@ pub struct Shared<M: StateMachine> {
     /// See [`Status::lease`]. Extended only after `snapshot` is up to date.
     pub lease: AtomicU64,
     status: RwLock<Status>,
+    /// Stored only after `snapshot` is up to date.
+    pub mandate: RwLock<Option<Mandate>>,
     pub stats: Mutex<ReplicaStats>,
     /// Set once the committed part of the log has been replayed.
     pub started: AtomicBool,
@@ -160,6 +163,7 @@ impl<M: StateMachine> Shared<M> {
             snapshot: RwLock::new(Some(snapshot)),
             lease: AtomicU64::default(),
             status: RwLock::default(),
+            mandate: RwLock::default(),
             stats: Mutex::default(),
             started: AtomicBool::default(),
             closing: AtomicBool::default(),
@@ -230,9 +234,10 @@ impl<M: StateMachine> Shared<M> {
         *self.status.read()
     }
 
-    /// Publishes a status during a round. This can shorten the lease but never extends it.
+    /// Publishes a status during a round. This can shorten the lease and withdraw the mandate, but grants neither.
     pub fn publish_status(&self, status: &Status) {
         self.lease.fetch_min(status.lease, Ordering::AcqRel);
+        self.mandate.write().take_if(|mandate| !status.upholds(mandate));
         *self.status.write() = *status;
     }
 

@@ -4,6 +4,7 @@
 //! scripts have [dedicated threads](super::scripts::threads). Everything else is submitted to the replica, which
 //! evaluates it and commits its effects.
 
+pub(super) mod confirm;
 pub(super) mod prefetch;
 
 use super::dispatcher::result_size;
@@ -19,6 +20,7 @@ use crate::kv::{
 };
 use crate::limits::{GaugeGuard, Pool, Reservation, UNCHARGED_BYTES, blocking, pools};
 use crate::replica::{BUSY_GRACE_MS, Replica};
+use confirm::Proof;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -66,6 +68,7 @@ impl Router {
         &self,
         replica: &Arc<Replica<Keyspace>>,
         mut request: Arc<Request>,
+        proof: Proof,
         deadline: Instant,
     ) -> Result<Response> {
         if request.caller.role == Role::Read && request.as_blocking().is_some() {
@@ -92,10 +95,10 @@ impl Router {
 
         // Answer the leading reads from a snapshot.
         let mut response = Response::default();
-        // Reads that are followed by a write do not need a read-index round: the log entry confirms them.
+        // If the leadership is in doubt, reads that are followed by a write go with it, and its entry confirms them.
         if starts_with_read(&request) && (request.stale || replica.has_lease() || request.is_read_only()) {
             // Boxed because most reads do not get here, and it would make every request's future larger.
-            let (reads, progress) = Box::pin(self.read_locally(replica, &request, deadline)).await?;
+            let (reads, progress) = Box::pin(self.read_locally(replica, &request, proof, deadline)).await?;
             response = reads;
             match progress {
                 ReadProgress::Done => return Ok(Response { stop: response.stop.or(final_stop), ..response }),
@@ -164,7 +167,7 @@ impl Router {
             return Ok(rejected);
         }
         Arc::make_mut(&mut request).transactions[0].wait = None;
-        let (read, _) = self.read_locally(replica, &request, deadline).await?;
+        let (read, _) = self.read_locally(replica, &request, Proof::Missing, deadline).await?;
         let is_empty = |replies: &[Reply]| matches!(replies, [Reply::Nil | Reply::NilArray]);
         let has_data = matches!(&read.results[..], [Ok(Outcome::Executed(replies))] if !is_empty(replies));
         Ok(if has_data { read } else { rejected })
@@ -175,13 +178,17 @@ impl Router {
         &self,
         replica: &Arc<Replica<Keyspace>>,
         request: &Arc<Request>,
+        proof: Proof,
         deadline: Instant,
     ) -> Result<(Response, ReadProgress)> {
+        if !request.stale {
+            self.prove(replica, proof, deadline).await?;
+        }
         let mut clock = Clock::Current;
         let mut request = Arc::clone(request);
         loop {
             let mut response = Response::default();
-            let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
+            let snapshot = snapshot_for(replica, request.stale, &mut response)?;
             let mut progress =
                 read(replica, &snapshot, &request, &mut response, ReadBudget::Small, clock, None)?;
             drop(snapshot);
@@ -288,10 +295,9 @@ impl Router {
         let permit = self.wait_for(pool, &request, &mut deadline).await?;
         let _slow = GaugeGuard::new(&self.slow_operations);
         let cancellation = CancelOnDrop::default();
-        let deadline = self.min_deadline().map_or(deadline, |extended| extended.max(deadline));
         // Snapshots pin storage, so this one is taken only after the wait.
         let mut response = Response::default();
-        let snapshot = snapshot_for(replica, request.stale, &mut response, deadline).await?;
+        let snapshot = snapshot_for(replica, request.stale, &mut response)?;
 
         // Read on another thread. Scripts keep that thread until their turn is over.
         let replica = Arc::clone(replica);
@@ -367,10 +373,10 @@ pub(super) fn charge_response(tenant: Tenant, response: &mut Response, is_read_o
     Ok(())
 }
 
-/// Returns the results of the leading read-only transactions that can be served without waiting. The lease is checked
-/// now, after the request has been read, and the snapshot serves no other request.
+/// Returns the results of the leading read-only transactions that can be served without waiting. The [`Proof`] for
+/// `request` must be complete.
 pub(super) fn read_now(replica: &Replica<Keyspace>, request: &Request) -> Option<Vec<Result<Outcome>>> {
-    let snapshot = replica.leased_snapshot().ok()??;
+    let snapshot = replica.snapshot().ok()?;
     let mut response =
         Response { results: Vec::with_capacity(request.transactions.len()), ..Response::default() };
     read(replica, &snapshot, request, &mut response, ReadBudget::Small, Clock::Current, None).ok()?;
@@ -395,19 +401,12 @@ pub(super) fn starts_with_read(request: &Request) -> bool {
     request.transactions.first().is_some_and(Transaction::is_read_only) && request.as_blocking().is_none()
 }
 
-/// Returns a snapshot that a read may use, and records its lag in `response`.
-async fn snapshot_for(
-    replica: &Replica<Keyspace>,
-    stale: bool,
-    response: &mut Response,
-    deadline: Instant,
-) -> Result<Arc<Snapshot>> {
+/// Returns a snapshot that a read may use, and records its lag in `response`. Unless the read may be `stale`, its
+/// [`Proof`] must be complete.
+fn snapshot_for(replica: &Replica<Keyspace>, stale: bool, response: &mut Response) -> Result<Arc<Snapshot>> {
     if !stale {
         response.lag_ms = Some(0);
-        return match replica.leased_snapshot()? {
-            Some(snapshot) => Ok(snapshot),
-            None => replica.confirmed_snapshot(deadline).await,
-        };
+        return replica.snapshot();
     }
     let (snapshot, lag_ms) = replica.stale_snapshot()?;
     if snapshot.published.slots.ranges().is_empty() && replica.stats().voters.is_empty() {

@@ -134,7 +134,9 @@ impl InFlight {
         if needs_compiler(&pipeline.request) {
             return (Shape::NeedsCompiler, None);
         }
-        let shape = if starts_with_read(&pipeline.request) { Shape::ReadsThenWrites } else { Shape::Writes };
+        // Reads that had to ask a quorum would delay the writes by a round trip, and the commit confirms them anyway.
+        let reads_first = starts_with_read(&pipeline.request) && replica.may_read_alone();
+        let shape = if reads_first { Shape::ReadsThenWrites } else { Shape::Writes };
         (shape, Some(replica))
     }
 

@@ -16,6 +16,7 @@ use super::dispatcher::{
 };
 use super::endpoints::ExecuteRequest;
 use super::errors::{moved, unexpected_reply};
+use super::local::confirm::Proof;
 use super::local::{charge_response, owns_all_keys, read_now, starts_with_read};
 use super::{Options, Router, metering};
 use crate::access::{Caller, Role, Tenant};
@@ -45,7 +46,7 @@ pub struct Pipeline<'a> {
 }
 
 impl Router {
-    /// Executes one transaction. A short read at the leader completes without waiting if its data is in memory.
+    /// Executes one transaction. A short read at a sole voter completes without waiting if its data is in memory.
     ///
     /// # Errors
     ///
@@ -153,12 +154,12 @@ impl Router {
         }
         let mut result = match destination {
             Destination::Local => into_attempt_result(match self.replica() {
-                Ok(replica) => self.execute_locally(&replica, request.into(), Instant::now() + timeout).await,
+                Ok(replica) => self.execute_locally(&replica, request.into(), Proof::Missing, Instant::now() + timeout).await,
                 Err(error) => Err(error),
             }),
             Destination::Remote(index) => match address_of(view, group, index) {
                 Some(address) => {
-                    let request = ExecuteRequest { group, relay, request };
+                    let request = ExecuteRequest { group, relay, request, answer: None };
                     self.forward((index, address), request, timeout, max_silence).await
                 }
                 None => AttemptResult::Failed(moved()),
@@ -176,14 +177,14 @@ impl Router {
     async fn forward(
         &self,
         member: (u32, &str),
-        request: ExecuteRequest,
+        mut request: ExecuteRequest,
         timeout: Duration,
         max_silence: Duration,
     ) -> AttemptResult {
         let mut memory = None;
         loop {
             let mut result =
-                self.execute_remotely(member, &request, Instant::now() + timeout, max_silence).await;
+                self.execute_remotely(member, &mut request, Instant::now() + timeout, max_silence).await;
             match &mut result {
                 AttemptResult::Executed { response, .. } if request.request.is_read_only() => {
                     match self.admit_read_reply(&request.request.caller, response, &mut memory).await {
@@ -217,13 +218,17 @@ impl Pipeline<'_> {
         let router = self.router;
         if let Some(replica) = self.direct_replica() {
             // Answer the leading reads on this thread, if possible.
+            let mut proof = Proof::Missing;
             if is_first && starts_with_read(&self.request) {
                 if router.should_prefetch() {
                     let started = Instant::now();
                     Box::pin(router.prefetch(&replica, &self.request, self.options.timeout)).await;
                     self.options.timeout = self.options.timeout.saturating_sub(started.elapsed());
                 }
-                if let Some(results) = read_now(&replica, &self.request) {
+                proof = router.try_to_prove(&replica, proof).await;
+                if proof == Proof::Complete
+                    && let Some(results) = read_now(&replica, &self.request)
+                {
                     self.request.transactions.drain(..results.len());
                     return Some(results);
                 }
@@ -234,7 +239,7 @@ impl Pipeline<'_> {
                 let request = self.take_request();
                 let count = request.transactions.len();
                 let deadline = Instant::now() + self.options.timeout;
-                let result = router.execute_locally(&replica, Arc::clone(&request), deadline).await;
+                let result = router.execute_locally(&replica, Arc::clone(&request), proof, deadline).await;
                 if let Ok(response) = &result {
                     metering::charge(response.cost);
                 }

@@ -24,10 +24,13 @@ impl Router {
     pub(in crate::router) async fn execute_remotely(
         &self,
         (index, address): (u32, &str),
-        request: &ExecuteRequest,
+        request: &mut ExecuteRequest,
         deadline: Instant,
         max_silence: Duration,
     ) -> AttemptResult {
+        // An answer is good for one message. Since the last one, a write may have committed at a new leader.
+        request.answer = self.answer_for(request.group, &request.request);
+        let request = &*request;
         let mut call = pin!(self.call(address, request, deadline, max_silence));
         // Waiters are many, and their connection is closed if it is silent.
         if request.request.stale || request.request.as_blocking().is_some() {

@@ -306,7 +306,7 @@ fn reserve_reply(
     Err(Failure::Retry(error.hint("read the pending replies, or request less data at a time")))
 }
 
-/// Returns whether a transaction needs the log only while the leader has no lease, or until an expiry is logged.
+/// Returns whether a transaction needs the log only because of the writes around it, or of an expiry.
 fn suits_a_snapshot(transaction: &Transaction) -> bool {
     transaction.is_read_only()
         && !transaction.has_script()

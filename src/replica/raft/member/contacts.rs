@@ -10,8 +10,8 @@
 //! - It elects nobody who lacks what a reachable member has. This covers witnesses that have restarted.
 //! - If its host takes its disk for an old copy, it is *suspect* until it has caught up with a leader. Any other member
 //!   may be the only witness of an acknowledged write, so it votes only while all of them are reachable.
-//!   Otherwise it follows only a leader that holds its lease, because any other may have been replaced in a
-//!   term that this member has forgotten.
+//!   Otherwise it follows only a leader that a quorum has confirmed since this member started, because any other may
+//!   have been replaced in a term that this member has forgotten.
 //! - Members whose committed entries conflict ignore each other. The one that meets a leader of the other history has
 //!   *diverged*.
 //!
@@ -61,6 +61,8 @@ pub(super) struct Contacts {
 struct Contact {
     header: Header,
     heard_at: u64,
+    /// The last round of heartbeats that had started when the other member's session was first seen.
+    met_after_round: u64,
     watermark: Watermark,
     /// The highest [`Header::needs_after`]. Envelopes can overtake each other.
     needs_after: u64,
@@ -132,7 +134,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             MessageType::MsgAppend
             | MessageType::MsgHeartbeat
             | MessageType::MsgSnapshot
-            | MessageType::MsgTimeoutNow => header.holds_lease || !self.awaits_witnesses(now),
+            | MessageType::MsgTimeoutNow => header.is_confirmed || !self.awaits_witnesses(now),
             _ => true,
         }
     }
@@ -226,12 +228,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let new = Contact {
             header: *header,
             heard_at: now,
+            met_after_round: self.core.last_round(),
             watermark: header.watermark,
             needs_after: header.needs_after,
             target,
             caught_up_at: None,
         };
         let contact = self.contacts.heard.entry(from).or_insert(new);
+        if contact.header.session != header.session {
+            contact.met_after_round = self.core.last_round();
+        }
         contact.header = *header;
         contact.heard_at = now;
         contact.watermark = contact.watermark.max(header.watermark);
@@ -409,7 +415,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             needs_after: commit.min(self.core.synced_index()).max(fetching.map_or(0, |name| name.index)),
             fetching: fetching.map(|name| name.id),
             leads_quorum: self.core.leads_quorum(now),
-            holds_lease: self.core.status().lease > now,
+            is_confirmed: theirs.is_some_and(|theirs| self.is_confirmed_for(now, to, theirs.session)),
             is_replicated: self.is_replicated(),
             health: self.handover.health,
             your_session: theirs.map_or(0, |header| header.session),
@@ -417,6 +423,14 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             your_run: self.contacts.registered.get(&to).copied(),
             you_conflict: theirs.is_some_and(|header| self.conflicts_with(header)),
         }
+    }
+
+    /// Returns whether this member leads, and a quorum has confirmed that since `session` of member `to` began.
+    fn is_confirmed_for(&self, now: u64, to: u64, session: u64) -> bool {
+        let lease = self.core.status().lease;
+        let contact = self.contacts.heard.get(&to).filter(|contact| contact.header.session == session);
+        lease == u64::MAX
+            || lease > now && contact.is_some_and(|contact| self.reads.has_confirmed_after(contact.met_after_round))
     }
 
     /// Returns the room that the followers have which this member needs for a quorum.

@@ -242,19 +242,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         proposal: Proposal,
         responses: Vec<(Ticket, M::Response)>,
     ) -> bool {
-        // A batch without effects is a read. Without a lease, only a committed entry proves that it saw the
-        // latest state.
-        let lease = self.core.status().lease;
-        let is_leased = lease == u64::MAX || now < lease && !self.config.quorum_reads;
-        if !proposal.must_log && (is_leased || responses.is_empty()) {
-            match self.in_flight.back_mut() {
-                Some(entry) => entry.responses.extend(responses),
-                None => self.release(responses),
-            }
+        if !proposal.must_log {
+            self.hold_unlogged(now, responses);
             return true;
         }
         let payload = Bytes::from(proposal.payload);
-        match self.append(payload.clone(), proposal.must_log) {
+        match self.append(payload.clone()) {
             Ok(position) => {
                 let payload = proposal.may_look_ahead.then_some(payload);
                 self.in_flight.push_back(InFlight { position, proposed_at: Some(now), payload, responses });
@@ -267,16 +260,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
     }
 
-    fn append(&mut self, payload: Bytes, must_log: bool) -> Result<Position> {
+    fn append(&mut self, payload: Bytes) -> Result<Position> {
         let size = payload.len();
         // An entry that the log cannot store would stop every replica.
         if size > MAX_ENTRY_SIZE {
             let detail = format!("the request takes {size} bytes in the log; the limit is {MAX_ENTRY_SIZE}");
             return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("split it into smaller requests"));
-        }
-        if !must_log {
-            // Writes that were rejected because the disk is full must not fill it with empty entries.
-            self.space.admit(0, false)?;
         }
         let position = self.core.propose(Vec::new(), payload)?;
         assert_eq!(
@@ -288,7 +277,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         Ok(position)
     }
 
-    fn release(&mut self, responses: Vec<(Ticket, M::Response)>) {
+    pub(super) fn release(&mut self, responses: Vec<(Ticket, M::Response)>) {
         self.outputs.responses.extend(responses.into_iter().map(|(ticket, response)| (ticket, Ok(response))));
     }
 

@@ -13,6 +13,7 @@ mod evaluation;
 mod history;
 mod install;
 mod long;
+mod unlogged;
 
 use super::churn::Churn;
 use super::clock::GroupClock;
@@ -20,6 +21,7 @@ use super::core::{Core, Ready, Status};
 use super::handover::{Handover, Health};
 use super::history::{History, TimedIndex};
 use super::lineage::Lineage;
+use super::mandate::Mandate;
 pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Outputs};
 use super::queue::FairQueue;
 pub use super::queue::QueueLimits;
@@ -46,6 +48,7 @@ use long::Long;
 use raft::eraftpb::{Message, MessageType};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
+use unlogged::Unlogged;
 
 /// The amount of the log that is read at a time to validate it at startup.
 const VALIDATION_BYTES: u64 = 4 << 20;
@@ -74,6 +77,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     queue: FairQueue<M>,
     /// Oldest first.
     in_flight: VecDeque<InFlight<M::Response>>,
+    /// Oldest first.
+    unlogged: VecDeque<Unlogged<M::Response>>,
     /// The highest commit index that this round may announce.
     max_commit: u64,
     long: Option<Long<M>>,
@@ -170,6 +175,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             snapshot: None,
             queue: FairQueue::new(config.queue),
             in_flight: VecDeque::new(),
+            unlogged: VecDeque::new(),
             max_commit: u64::MAX,
             long: None,
             min_deadline: 0,
@@ -346,6 +352,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.max_commit = if has_unpublished { self.machine.position().index } else { u64::MAX };
 
         // Continue with committed entries, snapshots and reads that earlier rounds have left.
+        self.settle_unlogged();
         self.catch_up(now).map_err(|error| self.root_cause(error))?;
         // The generation must not be replaced while a task writes to it.
         let may_install = self.applying.is_none();
@@ -370,6 +377,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             .take_if(|incoming| may_install && incoming.built.is_some() && self.published.leader != 0);
 
         // Release the confirmed reads whose index has been applied.
+        self.settle_unlogged();
         let mut outputs = std::mem::take(&mut self.outputs);
         let is_leader = self.core.status().leader == self.core.id();
         // The parts of this leader's own transaction may be committed, but nobody has been told yet.
@@ -497,7 +505,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     /// Whether no request or read is pending.
     #[cfg(feature = "internals")]
     pub fn is_idle(&self) -> bool {
-        self.in_flight.is_empty() && self.long.is_none() && self.queue.is_empty() && self.reads.is_empty()
+        let has_batches = !self.in_flight.is_empty() || !self.unlogged.is_empty() || self.long.is_some();
+        !has_batches && self.queue.is_empty() && self.reads.is_empty()
     }
 
     /// Starts a linearizable read. [`Outputs::reads`] reports when it may proceed.
@@ -535,8 +544,20 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     /// The current role, term, leader and lease.
+    ///
+    /// A disk that was rolled back or copied may have forgotten a vote. So this member's term confirms no read until
+    /// the member has caught up with a leader, and while it is suspect.
     pub fn status(&self) -> Status {
-        self.core.status()
+        let answers = self.fresh.at.is_some() && !self.is_suspect() && self.fault.is_none();
+        Status { answers, ..self.core.status() }
+    }
+
+    /// Returns the mandate of this leader. The host must publish it after the snapshot of the same round, and withdraw
+    /// it as soon as a status no longer [upholds](Status::upholds) it.
+    pub fn mandate(&self) -> Option<Mandate> {
+        let voters = self.core.membership().voters.iter().copied();
+        let followers = voters.filter(|id| *id != self.core.id()).collect();
+        Some(Mandate { term: self.core.term(), followers }).filter(|mandate| self.status().upholds(mandate))
     }
 
     pub fn core(&self) -> &Core<L> {
@@ -586,7 +607,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     fn publish(&mut self, host: &mut dyn MemberHost) {
-        let status = self.core.status();
+        let status = self.status();
         if status != self.published {
             self.published = status;
             host.publish(&status);

@@ -681,25 +681,90 @@ fn deposed_leader_rejects_queued_requests_and_learns_the_outcome_of_its_entry() 
 }
 
 #[test]
-fn batch_without_effects_skips_the_log_only_under_the_lease() {
+fn batch_without_effects_needs_no_entry_but_a_quorum() {
     let mut group = Group::converged(3);
-    let last_index = |group: &Group| group.members[&1].core().last_index();
-    let start = last_index(&group);
+    let start = group.members[&1].core().last_index();
     group.submit(1, 1, Request::Delete("absent".into()));
     assert!(matches!(group.response(1), Some(Ok(Reply::Absent))));
-    assert_eq!(last_index(&group), start);
 
-    group.members.get_mut(&1).unwrap().config.quorum_reads = true;
-    group.submit(1, 2, Request::Delete("absent".into()));
-    assert!(matches!(group.response(2), Some(Ok(Reply::Absent))));
-    assert_eq!(last_index(&group), start + 1);
-
-    group.members.get_mut(&1).unwrap().config.quorum_reads = false;
     group.isolated.insert(1);
-    group.now = group.lease(1);
+    group.members.get_mut(&1).unwrap().config.quorum_reads = false;
+    group.submit(1, 2, Request::Delete("absent".into()));
+    assert!(matches!(group.response(2), Some(Ok(Reply::Absent))), "the lease is trusted");
+    group.members.get_mut(&1).unwrap().config.quorum_reads = true;
     group.submit(1, 3, Request::Delete("absent".into()));
     assert!(group.response(3).is_none(), "the response could be stale");
-    assert_eq!(last_index(&group), start + 2);
+    assert_eq!(group.members[&1].core().last_index(), start);
+    group.ticks_until(|group| group.response(3).is_some());
+    assert_eq!(group.error(3), Some(ErrorCode::NotLeader));
+}
+
+#[test]
+fn batch_without_effects_shares_the_fate_of_the_next_entry() {
+    let mut group = Group::converged(3);
+    // The followers get the entry, but the leader hears nothing until it has been replaced.
+    group.lose = |_, message| message.to == 1 || message.from == 1 && message.entries.is_empty();
+    group.submit(1, 1, Request::Delete("A".into()));
+    group.put(1, 2);
+    group.ticks_until(|group| !group.is_leader(1) && (group.is_leader(2) || group.is_leader(3)));
+    assert!(group.response(1).is_none(), "its client would repeat it after the later write");
+    group.lose = |_, _| false;
+    group.ticks_until(|group| group.response(2).is_some());
+    assert!(matches!((group.response(1), group.response(2)), (Some(Ok(Reply::Absent)), Some(Ok(_)))));
+}
+
+#[test]
+fn member_answers_for_its_term_only_once_it_has_caught_up_and_is_not_suspect() {
+    let mut group = Group::converged(3);
+    group.commit(1);
+    let mandate = group.members[&1].mandate().unwrap();
+    let answer = |group: &Group| group.members[&2].status().answer(2);
+    assert!(mandate.is_confirmed_by(&[answer(&group).unwrap()]) && group.members[&2].mandate().is_none());
+    group.members.get_mut(&2).unwrap().suspect();
+    assert_eq!(answer(&group), None);
+
+    group.isolated.insert(2);
+    group.members.remove(&2);
+    group.restart(2, group.disks[&2].snapshot(1));
+    (0..30).for_each(|_| group.tick());
+    assert_eq!(answer(&group), None, "it may be a copy");
+    group.isolated.clear();
+    group.ticks_until(|group| answer(group).is_some());
+}
+
+#[test]
+fn suspect_does_not_follow_a_leader_whose_clock_has_stopped() {
+    let mut group = Group::converged(3);
+    group.commit(1);
+    let old_disk = group.disks[&2].snapshot(1);
+    let mut paused = group.members.remove(&1).unwrap();
+    let paused_at = group.now;
+    group.commit(1);
+
+    // Member 2 forgets the new term, its only witness is away, and the old leader wakes up with a valid lease.
+    group.members.clear();
+    group.restart(2, old_disk);
+    let mut suspect = group.members.remove(&2).unwrap();
+    suspect.suspect();
+    let last_index = suspect.core().last_index();
+    paused.submit(paused_at, 9, put("A").into(), TestMachine::classify(&put("A")), u64::MAX);
+    for step in 0..6 {
+        let now = paused_at + step * TICK_MS;
+        let mut outboxes = [Outbox::default(), Outbox::default()];
+        paused.tick(now);
+        paused.evaluate(now, 1, &mut outboxes[0]).unwrap();
+        assert!(paused.run(now, &mut outboxes[0]).unwrap().responses.is_empty(), "it has committed a write");
+        suspect.tick(group.now + step * TICK_MS);
+        suspect.run(group.now + step * TICK_MS, &mut outboxes[1]).unwrap();
+        for (to, header, messages) in outboxes.into_iter().flat_map(|outbox| outbox.1) {
+            match to {
+                1 => paused.receive(now, 2, &header, messages),
+                2 => suspect.receive(group.now + step * TICK_MS, 1, &header, messages),
+                _ => {}
+            }
+        }
+    }
+    assert_eq!((suspect.core().last_index(), suspect.status().leader), (last_index, 0));
 }
 
 #[test]

@@ -2,8 +2,8 @@
 //!
 //! The requests that arrive during a round form the next entry, and the entries that are proposed during a
 //! sync share the next one (group commit). Two orderings matter: a snapshot is published before the responses
-//! that it reflects are delivered, and a lease is revoked before any message that lets another member become
-//! the leader is sent.
+//! that it reflects are delivered, and a new term is published, with the lease and the mandate revoked, before any
+//! message that lets another member become the leader is sent.
 
 mod background;
 mod release;
@@ -595,6 +595,7 @@ where
         shared.fresh_at.store(member.fresh_at().unwrap_or(0), Ordering::Release);
         if shared.check_open().is_ok() {
             shared.lease.store(member.status().lease, Ordering::Release);
+            *shared.mandate.write() = member.mandate();
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use crate::replica::machine::{Snapshot, StateMachine};
 use crate::replica::raft::core::{ACTIVE_MS, Status, term_number};
 use crate::replica::raft::envelope::{self, MASTERS, Run, Sender};
 use crate::replica::raft::history::HistoryLimits;
+use crate::replica::raft::mandate::{Mandate, TermAnswer};
 use crate::replica::raft::member::Member;
 use crate::replica::raft::outputs::{MemberConfig, Probation};
 use crate::replica::raft::queue::overloaded;
@@ -48,7 +49,7 @@ pub struct ReplicaOptions {
     pub cache: usize,
     /// The transport used to reach the other members.
     pub transport: Arc<dyn PeerTransport>,
-    /// Whether every read is confirmed by a quorum (`--reads quorum`).
+    /// Whether every read is confirmed by a quorum, even under the lease.
     pub quorum_reads: bool,
     /// Writes are rejected when fewer bytes are free on the disk (`--reserve`).
     pub reserve: u64,
@@ -303,23 +304,34 @@ impl<M: StateMachine> Replica<M> {
         pending.into_iter().map(|receiver| self.wait_for_write(receiver?, deadline)).collect()
     }
 
-    /// Returns a snapshot for a linearizable read under the lease, or `None` if the caller must use
-    /// [`Replica::confirmed_snapshot`].
-    pub fn leased_snapshot(&self) -> Result<Option<Arc<Snapshot<M>>>> {
-        self.shared.check_open()?;
-        if !self.shared.has_lease() || self.quorum_reads && !self.shared.is_sole_leader() {
-            return Ok(None);
-        }
-        self.snapshot().map(Some)
+    /// Returns whether a snapshot that is taken after this call is current, without asking another member. That holds
+    /// for a sole voter, and under the lease if the operator trusts the clocks.
+    pub fn may_read_alone(&self) -> bool {
+        if self.quorum_reads { self.shared.is_sole_leader() } else { self.shared.has_lease() }
     }
 
-    /// Returns a snapshot for a linearizable read after a quorum has confirmed that this member is the
-    /// leader.
+    /// Returns this leader's mandate. A snapshot that is taken after a quorum has confirmed it is current.
+    pub fn mandate(&self) -> Option<Mandate> {
+        self.shared.check_open().ok()?;
+        self.shared.mandate.read().clone()
+    }
+
+    /// Returns this member's term, unless that must not confirm a read. Never waits for the replica thread.
+    pub fn term_answer(&self) -> Option<TermAnswer> {
+        self.shared.check_open().ok()?;
+        self.shared.status().answer(self.shared.id)
+    }
+
+    /// Returns a snapshot for a linearizable read. Unless this member [may read alone](Replica::may_read_alone), it
+    /// first waits for a round of heartbeats.
     ///
     /// # Errors
     ///
     /// Returns `NotLeader` or `Overloaded` if the read is rejected, or `NoQuorum` if the deadline passes.
     pub async fn confirmed_snapshot(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        if self.may_read_alone() {
+            return self.snapshot();
+        }
         let mut receiver = self.inbox.confirm_read()?;
         self.read_result(self.answer(&mut receiver, deadline).await)
     }
@@ -330,6 +342,9 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns the same errors as [`Replica::confirmed_snapshot`].
     pub fn confirmed_snapshot_blocking(&self, deadline: Instant) -> Result<Arc<Snapshot<M>>> {
+        if self.may_read_alone() {
+            return self.snapshot();
+        }
         self.read_result(self.answer_blocking(self.inbox.confirm_read()?, deadline))
     }
 
@@ -400,7 +415,7 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns whether this member holds the lease. If so, it has applied everything that earlier leaders
-    /// committed.
+    /// committed, and is very likely the leader still.
     pub fn has_lease(&self) -> bool {
         self.shared.has_lease()
     }
