@@ -331,8 +331,10 @@ impl Assessment<'_> {
         let problems =
             self.members.iter().filter_map(|member| self.problem(member)).collect::<Vec<_>>().join(", ");
         let sound = self.sound_voters().count();
+        let copies = self.members.iter().filter(|member| self.problem(member).is_none()).count();
         let is_complete = sound == self.voters.len()
             && sound >= round_down_to_odd(self.expected_members).min(3)
+            && copies >= self.members.len().min(2)
             && self.diverged().next().is_none();
         let available = if is_complete { Healthy } else { Degraded };
         let except = describe_critical_domains(&self.critical_domains());

@@ -682,7 +682,14 @@ impl<L: RaftLog> Core<L> {
             true if self.is_sole_voter() => u64::MAX,
             true => self.lease.until(raft.term),
         };
-        Status { role: self.role(), term: raft.term, leader: raft.leader_id, lease, is_settled, answers: false }
+        Status {
+            role: self.role(),
+            term: raft.term,
+            leader: raft.leader_id,
+            lease,
+            is_settled,
+            answers: false,
+        }
     }
 
     fn role(&self) -> RaftRole {
@@ -760,6 +767,14 @@ impl<L: RaftLog> Core<L> {
         let raft = &self.node.raft;
         let followers = self.membership.voters.iter().filter(move |id| **id != raft.id);
         followers.filter_map(move |id| Some(raft.prs().get(*id)?.matched))
+    }
+
+    /// Returns the last index that any learner has synced, if this member leads as the only voter.
+    pub fn synced_by_learner(&self) -> Option<u64> {
+        if !self.is_leader() || !self.is_sole_voter() {
+            return None;
+        }
+        self.membership.learners.iter().filter_map(|id| Some(self.node.raft.prs().get(*id)?.matched)).max()
     }
 
     /// Returns the current configuration.

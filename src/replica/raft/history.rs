@@ -54,7 +54,7 @@ pub struct History {
 }
 
 /// A log index, and the time in milliseconds at which this member saw it.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Default, Clone, Copy)]
 pub struct TimedIndex {
     pub index: u64,
     pub at: u64,

@@ -16,6 +16,7 @@ pub mod member;
 pub mod outputs;
 pub mod queue;
 pub mod read_index;
+mod second_copy;
 pub mod snapshot;
 pub mod space;
 pub mod storage;

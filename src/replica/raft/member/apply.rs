@@ -93,7 +93,16 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
 
     /// Whether committed entries wait for the next round.
     pub(super) fn can_catch_up(&self) -> bool {
-        self.applying.is_none() && self.progress.consumed < self.progress.committed
+        self.applying.is_none() && self.progress.consumed < self.last_applicable()
+    }
+
+    /// Returns the last entry that is committed, and does not wait for a [second copy](super::SecondCopy).
+    fn last_applicable(&self) -> u64 {
+        self.progress.committed.min(self.second_copy.limit())
+    }
+
+    fn observe_second_copy(&mut self, now: u64) {
+        self.second_copy.observe(now, self.core.synced_by_learner(), self.core.commit());
     }
 
     /// Whether all committed entries have been applied, apart from the parts of an unfinished transaction.
@@ -106,7 +115,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         assert_eq!(entry.index, self.progress.committed + 1, "entries are committed out of order");
         let is_next = self.has_applied_committed();
         self.progress.committed = entry.index;
-        if is_next { self.consume(now, entry) } else { Ok(()) }
+        self.observe_second_copy(now);
+        if is_next && self.can_catch_up() { self.consume(now, entry) } else { Ok(()) }
     }
 
     /// Completes the task if it has finished, and applies some of the entries that were committed in the meantime.
@@ -127,9 +137,10 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.flushed(now, index)?;
             }
         }
+        self.observe_second_copy(now);
         if self.can_catch_up() {
-            let Progress { consumed, committed, .. } = self.progress;
-            for entry in self.core.log().entries(consumed + 1, committed + 1, CATCH_UP_BYTES)? {
+            let first = self.progress.consumed + 1;
+            for entry in self.core.log().entries(first, self.last_applicable() + 1, CATCH_UP_BYTES)? {
                 if self.applying.is_none() {
                     self.consume(now, &entry)?;
                 }

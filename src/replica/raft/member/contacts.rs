@@ -171,9 +171,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.reachable(now).map(|(id, _)| id).collect()
     }
 
-    /// Returns the members that answer this leader and apply what it sends. It is empty on other members.
+    /// Returns the members that answer this leader and apply what it sends. It is empty on other members, and
+    /// on a sole voter that has acknowledged writes which no learner has.
     pub fn keeping_up(&self, now: u64) -> Vec<u64> {
-        let active = if self.core.is_leader() { self.core.active(now) } else { Vec::new() };
+        let is_alone =
+            self.core.is_sole_voter() && !self.second_copy.is_in_step(self.machine.position().index);
+        let active = if self.core.is_leader() && !is_alone { self.core.active(now) } else { Vec::new() };
         let mut members = Vec::new();
         for (id, contact) in self.reachable(now) {
             let is_current = contact.caught_up_at.is_some_and(|at| now.saturating_sub(at) <= MAX_LAG_MS);
@@ -430,7 +433,8 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         let lease = self.core.status().lease;
         let contact = self.contacts.heard.get(&to).filter(|contact| contact.header.session == session);
         lease == u64::MAX
-            || lease > now && contact.is_some_and(|contact| self.reads.has_confirmed_after(contact.met_after_round))
+            || lease > now
+                && contact.is_some_and(|contact| self.reads.has_confirmed_after(contact.met_after_round))
     }
 
     /// Returns the room that the followers have which this member needs for a quorum.

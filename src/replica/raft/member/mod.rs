@@ -26,6 +26,7 @@ pub use super::outputs::{DigestTask, FlushTask, MemberConfig, MemberHost, Output
 use super::queue::FairQueue;
 pub use super::queue::QueueLimits;
 use super::read_index::PendingReads;
+use super::second_copy::SecondCopy;
 use super::snapshot::Offers;
 use super::space::{DiskAdmission, Space, retained_log_bytes, should_truncate_for_space};
 use super::task::Pending;
@@ -87,6 +88,7 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     /// The [`StateMachine::max_effect_bytes`] that each peer has reported.
     peer_effect_bytes: BTreeMap<u64, u64>,
     progress: Progress,
+    second_copy: SecondCopy,
     applying: Option<Applying<M>>,
     /// How long the previous entry took to commit after it was proposed, in milliseconds.
     commit_latency: u64,
@@ -181,6 +183,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             min_deadline: 0,
             peer_effect_bytes: BTreeMap::new(),
             progress: Progress::at(applied),
+            second_copy: SecondCopy::default(),
             applying: None,
             commit_latency: 0,
             background_check_due: false,

@@ -51,10 +51,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
                 self.release(batch.responses);
             } else if is_leading {
                 return self.unlogged.push_front(batch);
-            } else if let Some(next) = self.in_flight.iter_mut().find(|entry| entry.position.index > seen.index) {
+            } else if let Some(next) =
+                self.in_flight.iter_mut().find(|entry| entry.position.index > seen.index)
+            {
                 next.responses.extend(batch.responses);
             } else {
-                let error = Error::new(ErrorCode::NotLeader, "the leader changed before the request was confirmed");
+                let error =
+                    Error::new(ErrorCode::NotLeader, "the leader changed before the request was confirmed");
                 self.discard(batch.responses, &error.outcome(ErrorOutcome::NothingWritten));
             }
         }

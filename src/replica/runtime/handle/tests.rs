@@ -47,7 +47,8 @@ fn open(path: &std::path::Path, transport: Arc<RowSource>, learners: Vec<u64>) -
 fn read(replica: &Arc<Replica<TestMachine>>) -> Result<Vec<u8>> {
     let start = Instant::now();
     loop {
-        match replica.confirmed_snapshot_blocking(Instant::now()).unwrap().view.record_at(&keys::record(b"A")) {
+        match replica.confirmed_snapshot_blocking(Instant::now()).unwrap().view.record_at(&keys::record(b"A"))
+        {
             Err(error) if error.code() == ErrorCode::Repairing => {
                 assert!(start.elapsed() < Duration::from_secs(60), "{error}");
                 std::thread::sleep(READY_POLL_INTERVAL);
