@@ -72,6 +72,8 @@ pub struct System {
     pub wrong_clocks: BTreeSet<Endpoint>,
     /// Whether every wall clock shows the true time for the whole run.
     pub has_exact_clocks: bool,
+    /// Whether the workers run with `--reads lease`. Their clocks are then exact, and never stop.
+    pub trusts_clocks: bool,
     pub expiry_tolerance: ExpiryTolerance,
     /// The true time in Unix milliseconds at which an entry was evaluated, by group, index and term.
     pub evaluated_at: BTreeMap<(u32, u64, u64), u64>,
@@ -111,6 +113,7 @@ impl System {
             cancelled: BTreeSet::new(),
             wrong_clocks: BTreeSet::new(),
             has_exact_clocks,
+            trusts_clocks: has_exact_clocks && seed % 5 < 2,
             expiry_tolerance: if has_exact_clocks { ExpiryTolerance::EXACT } else { ExpiryTolerance::SKEWED },
             evaluated_at: BTreeMap::new(),
             leases: BTreeMap::new(),

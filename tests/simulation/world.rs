@@ -255,8 +255,7 @@ impl World {
         let own_slots = serves(&process.live.published);
         let index = process.live.published.counters.index;
         let reads = |node: &Node<Instrumented>| {
-            let process =
-                node.process.as_ref().filter(|process| process.lease > node.clock.ms(self.sys.now))?;
+            let process = node.process.as_ref().take_if(|_| node.has_true_lease(self.sys.now))?;
             Some(serves(&process.live.published))
         };
         let others = self.workers.0.values().filter(|other| other.group != node.group);

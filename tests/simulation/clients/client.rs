@@ -9,6 +9,7 @@ use crate::checks::history::{History, Pipeline};
 use crate::clients::keys::{self, KEY_COUNT};
 use crate::clients::upload::Upload;
 use crate::clients::workload::{Generator, LARGE_VALUE_SIZE};
+use crate::cluster::confirmation::Forwarded;
 use crate::cluster::instrumented::{Instrumented, TaggedRequest};
 use crate::cluster::node::{Nodes, at};
 use crate::cluster::worker::Incoming;
@@ -22,8 +23,8 @@ use catstore::internals::kv::{
     Atomicity, Command, Expected, InternalCommand, KeyCommand, KeyspaceCommand, Outcome, Precondition, Reply,
     Stop, StringCommand, Transaction,
 };
-use catstore::internals::replica::Leader;
 use catstore::internals::replica::raft::envelope::MASTERS;
+use catstore::internals::replica::{Leader, TermAnswer};
 use catstore::internals::router::{
     Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
     PeerHints, PortionLimits, Routes, Sessions, WorkerIdentity,
@@ -63,6 +64,8 @@ pub struct Client {
     pub replays: Vec<(Transaction, Outcome)>,
     /// Time of the last successful transaction.
     last_completed: u64,
+    /// [`Bug::AnswerReused`]: what each member answered for the previous message.
+    last_answers: BTreeMap<u64, TermAnswer>,
 }
 
 /// A pipeline to run.
@@ -217,6 +220,7 @@ impl Client {
             done: 0,
             replays: Vec::new(),
             last_completed: 0,
+            last_answers: BTreeMap::new(),
         }
     }
 
@@ -449,7 +453,7 @@ impl Client {
                 running.dispatcher.take_needs_route_refresh() || self.view.slots.ranges().is_empty();
             match action {
                 Action::Send(attempts) => {
-                    return attempts.into_iter().for_each(|attempt| self.send(sys, attempt));
+                    return attempts.into_iter().for_each(|attempt| self.send(sys, workers, attempt));
                 }
                 Action::Wait => return,
                 Action::Sleep(delay) => {
@@ -468,7 +472,7 @@ impl Client {
         sys.after(delay, move |world| world.run_client(number));
     }
 
-    fn send(&mut self, sys: &mut System, attempt: Attempt) {
+    fn send(&mut self, sys: &mut System, workers: &Nodes<Instrumented>, attempt: Attempt) {
         let in_burst = self.is_in_burst(sys);
         let Some(running) = &mut self.running else { return };
         let Attempt { id, group, destination, mut request, relay, timeout, max_silence } = attempt;
@@ -513,8 +517,19 @@ impl Client {
             transaction.leaves_no_mark = true;
         }
         let tagged = TaggedRequest { pipeline: Some(pipeline.id), request };
+
+        // In a burst, the request may also pass through a member whose routes are outdated.
+        let sender =
+            if in_burst && sys.one_in(2) { sys.pick(&workers.member_ids(group)) } else { running.host };
+        let sender = sender.and_then(|id| workers.process(id)).filter(|(node, _)| node.group == group);
+        let mut answer = sender.and_then(|(_, process)| process.term_answer());
+        if let Some(answer) = answer.as_mut().take_if(|_| sys.bug == Bug::AnswerReused) {
+            *answer = self.last_answers.insert(answer.member, *answer).unwrap_or(*answer);
+        }
         if let Some(delay) = sys.send(origin, Endpoint::Worker(to)).first() {
-            let incoming = Incoming::new(caller, tagged, relay, timeout / MS);
+            let mut incoming = Incoming::new(caller, tagged, relay, timeout / MS);
+            incoming.forwarded =
+                answer.map(|answer| Forwarded { answer, min_version: sys.acknowledged(group) });
             at::<Instrumented>(sys, to, *delay, move |node, sys| node.serve(sys, incoming));
         }
     }

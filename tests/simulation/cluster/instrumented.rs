@@ -216,6 +216,12 @@ pub struct Leaks {
 
 const NOT_LAST: [u8; 8] = [0; 8];
 
+impl Instrumented {
+    pub fn is_old_build(&self) -> bool {
+        self.config.old_build.is_some()
+    }
+}
+
 impl StateMachine for Instrumented {
     type Config = InstrumentedConfig;
     type Request = TaggedRequest;

@@ -2,6 +2,7 @@
 //!
 //! `node` hosts a Raft member. `worker`, `operator` and `migrator` do what the server does asynchronously.
 
+pub mod confirmation;
 pub mod instrumented;
 pub mod migrator;
 pub mod node;

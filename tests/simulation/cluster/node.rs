@@ -11,13 +11,13 @@ use crate::world::{Caller, Response, World, respond};
 use catstore::internals::cluster::membership::raft_id;
 use catstore::internals::replica::digest;
 use catstore::internals::replica::raft::claims::ClaimLimits;
-use catstore::internals::replica::raft::core::{Status, TICK_MS};
+use catstore::internals::replica::raft::core::{LEASE_MS, Status, TICK_MS};
 use catstore::internals::replica::raft::envelope::{self, Header, Run, Sender};
 use catstore::internals::replica::raft::member::{Member, Part, Task};
 use catstore::internals::replica::raft::outputs::{FlushTask, MemberConfig, MemberHost, Outputs, Probation};
 use catstore::internals::replica::raft::queue::QueueLimits;
 use catstore::internals::replica::raft::snapshot::Offer;
-use catstore::internals::replica::{Snapshot, StateMachine, Ticket, parse_payload};
+use catstore::internals::replica::{Mandate, Snapshot, StateMachine, Ticket, parse_payload};
 use catstore::internals::store::doubles::{MemoryBuilder, MemoryGenerations, SimDisk};
 use catstore::internals::store::keys::{self, COUNTERS_ROW, decode_applied, decode_member};
 use catstore::internals::store::log::{LogSync, LogWrite, RaftLog, SegmentLog};
@@ -86,9 +86,10 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Returns the monotonic time in milliseconds. It advances while the machine is paused.
+    /// Returns the monotonic time in milliseconds. It advances while the process is paused, but not while the machine
+    /// is [frozen](Node::freeze).
     pub fn ms(&self, now: u64) -> u64 {
-        self.base_ms + (now - self.since) * self.rate / 1_000_000_000
+        self.base_ms + now.saturating_sub(self.since) * self.rate / 1_000_000_000
     }
 
     /// Returns the wall-clock time in Unix milliseconds.
@@ -124,6 +125,8 @@ pub struct Node<M: SimMachine> {
     pub abandoned: bool,
     /// The node handles no events before this time.
     pub paused_until: u64,
+    /// Until this time, the node may hold a lease that a freeze has prolonged.
+    void_leases_until: u64,
     /// Maximum fsync latency in microseconds, and the time until which it applies.
     pub slow_disk: (u64, u64),
     /// Log sizes in bytes that trigger a state flush and force log truncation.
@@ -157,6 +160,8 @@ pub struct Process<M: SimMachine> {
     clock: (u64, u64),
     /// Lease expiry as published to readers.
     pub lease: u64,
+    /// The mandate as published to readers.
+    pub mandate: Option<Mandate>,
     /// Raft status as published to readers.
     pub status: Status,
     /// The rows and state machine summary that readers see.
@@ -273,6 +278,7 @@ impl<M: SimMachine> Node<M> {
             spawn: |work| work(),
             wall_clock: self.clock.wall_ms(sys.now),
             queue: random_queue_limits(sys),
+            quorum_reads: !sys.trusts_clocks && sys.bug != Bug::LeaseTrusted,
             ..MemberConfig::new(self.id, 1, sys.random.next_u64(), now)
         };
         // Occasionally crash during startup.
@@ -306,6 +312,7 @@ impl<M: SimMachine> Node<M> {
             busy: false,
             clock: (0, now),
             lease: 0,
+            mandate: None,
             status: Status::default(),
             live,
             offers: BTreeMap::new(),
@@ -375,6 +382,29 @@ impl<M: SimMachine> Node<M> {
             process.member.read_index(ticket);
             Ok(())
         });
+    }
+
+    /// Stops the machine with all of its clocks, as a hypervisor does. The wall clock is corrected some time afterwards.
+    pub fn freeze(&mut self, sys: &mut System, duration: u64) {
+        sys.count("machine frozen");
+        self.paused_until = self.paused_until.max(sys.now + duration);
+        self.clock.base_ms = self.clock.ms(sys.now);
+        self.clock.since = self.clock.since.max(sys.now + duration);
+        self.void_leases_until = self.clock.since + 2 * LEASE_MS * MS;
+        self.record_lease(sys);
+
+        // A group's clock stops with its leader's, and may catch up later.
+        sys.expiry_tolerance.margin += duration;
+        let lost_ms = (duration / MS) as i64;
+        self.clock.wall_offset_ms -= lost_ms;
+        let delay = duration + sys.between(0, 3000) * MS;
+        at::<M>(sys, self.id, delay, move |node, _| node.clock.wall_offset_ms += lost_ms);
+    }
+
+    /// Returns whether this member holds a lease that no freeze has prolonged.
+    pub fn has_true_lease(&self, now: u64) -> bool {
+        now >= self.void_leases_until
+            && self.process.as_ref().is_some_and(|process| process.lease > self.clock.ms(now))
     }
 
     /// Starts a leadership transfer and shuts the process down after `delay`.
@@ -531,6 +561,10 @@ impl<M: SimMachine> Node<M> {
                 sys.check_no_lease(self.group, self.id, status.term);
             }
         }
+        process.mandate.take_if(|mandate| !status.upholds(mandate));
+        if sys.bug == Bug::MandateBeforeOwnEntry && status.role == RaftRole::Leader && !status.is_settled {
+            process.mandate = Some(bug_hooks::early_mandate(process.member.core()));
+        }
         process.status = status;
         self.record_lease(sys);
     }
@@ -540,7 +574,11 @@ impl<M: SimMachine> Node<M> {
         let (lease, term) =
             self.process.as_ref().map_or((0, 0), |process| (process.lease, process.status.term));
         let left_ms = lease.saturating_sub(self.clock.ms(sys.now)).min(u64::from(u32::MAX));
-        let end = sys.now + left_ms * 1_000_000_000 / self.clock.rate;
+        let end = if self.has_true_lease(sys.now) {
+            sys.now + left_ms * 1_000_000_000 / self.clock.rate
+        } else {
+            0
+        };
         sys.leases.insert((self.group, self.id), Lease { term, end });
     }
 
@@ -557,6 +595,9 @@ impl<M: SimMachine> Node<M> {
         process.busy = false;
         process.live = snapshot;
         let status = process.member.status();
+        if sys.bug != Bug::MandateBeforeOwnEntry || status.is_settled {
+            process.mandate = process.member.mandate();
+        }
         if status.role == RaftRole::Leader || outputs.responses.iter().any(|(_, response)| response.is_ok()) {
             sys.journal.lock().expose(self.group, process.applied);
         }
@@ -920,6 +961,7 @@ impl<M: SimMachine> Nodes<M> {
             removed: false,
             abandoned: false,
             paused_until: 0,
+            void_leases_until: 0,
             slow_disk: (0, 0),
             log_limits: (sys.between(1000, 40_000), sys.between(1500, 90_000)),
             unsynced: LogWrite::default(),

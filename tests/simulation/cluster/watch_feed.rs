@@ -93,7 +93,7 @@ impl Feed<'_> {
     ) -> Result<Option<(Reply, u64)>, String> {
         let Some((node, process)) = self.workers.leader(group) else { return Ok(None) };
         let now = node.clock.ms(self.sys.now);
-        if !self.can_reach(node.id) || (process.lease <= now && !self.is_final) {
+        if !self.can_reach(node.id) || (!node.has_true_lease(self.sys.now) && !self.is_final) {
             return Ok(None);
         }
         let mut snapshot = process.keyspace_snapshot();

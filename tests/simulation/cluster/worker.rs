@@ -4,6 +4,7 @@
 //! writes.
 
 use crate::clients::workload::LARGE_VALUE_SIZE;
+use crate::cluster::confirmation::Forwarded;
 use crate::cluster::instrumented::{Instrumented, InstrumentedConfig, Leaks, TaggedRequest};
 use crate::cluster::node::{Node, Nodes, Process, SimMachine, at};
 use crate::faults::injected_bugs::Bug;
@@ -22,20 +23,21 @@ use std::sync::Arc;
 
 /// A client's request that a worker is handling.
 pub struct Incoming {
-    caller: Caller,
+    pub caller: Caller,
     tagged: TaggedRequest,
+    pub forwarded: Option<Forwarded>,
     /// Whether a follower passes the request on to its leader.
     relay: bool,
     timeout_ms: u64,
     /// The highest version acknowledged before the request arrived.
-    min_version: u64,
+    pub min_version: u64,
     /// [`Bug::TornRead`]: the first element of the reply, which was read from an earlier snapshot.
     torn: Option<Reply>,
 }
 
 impl Incoming {
     pub fn new(caller: Caller, tagged: TaggedRequest, relay: bool, timeout_ms: u64) -> Incoming {
-        Incoming { caller, tagged, relay, timeout_ms, min_version: 0, torn: None }
+        Incoming { caller, tagged, forwarded: None, relay, timeout_ms, min_version: 0, torn: None }
     }
 }
 
@@ -169,14 +171,8 @@ impl Node<Instrumented> {
             return self.submit_with_timeout(sys, caller, incoming.tagged, incoming.timeout_ms);
         }
         let starts_with_read = request.transactions.first().is_some_and(Transaction::is_read_only);
-        if starts_with_read && (process.lease > self.clock.ms(sys.now) || sys.bug == Bug::ReadWithoutLease) {
-            sys.count("lease read");
-            self.read(sys, incoming);
-        } else if request.is_read_only() {
-            self.confirm_leadership(sys, caller, |node, sys| {
-                sys.count("quorum read");
-                node.read(sys, incoming);
-            });
+        if request.is_read_only() || starts_with_read && process.lease > self.clock.ms(sys.now) {
+            self.confirm_and_read(sys, incoming);
         } else if let Some(response) = self.reply_before_commit(sys, request) {
             Instrumented::respond(self, sys, caller, response);
         } else {
@@ -194,6 +190,8 @@ impl Node<Instrumented> {
                 sys.count("request relayed");
                 *relay = Some(endpoint);
                 incoming.relay = false;
+                let min_version = sys.acknowledged(self.group);
+                incoming.forwarded = process.term_answer().map(|answer| Forwarded { answer, min_version });
                 if let Some(delay) = sys.send(endpoint, Endpoint::Worker(leader)).first() {
                     at::<Instrumented>(sys, leader, *delay, |node, sys| node.serve(sys, incoming));
                 }
@@ -208,7 +206,7 @@ impl Node<Instrumented> {
     }
 
     /// Serves the reads at the start of a request from the published snapshot.
-    fn read(&mut self, sys: &mut System, mut incoming: Incoming) {
+    pub fn read(&mut self, sys: &mut System, mut incoming: Incoming) {
         let Some(process) = &self.process else { return };
         let mut snapshot = process.keyspace_snapshot();
         let request = &incoming.tagged.request;

@@ -11,7 +11,9 @@ use catstore::internals::kv::{
     self, Failure, InternalCommand, KeyCommand, Reply, ScriptScope, Transaction,
     TransferPosition as Position, Txn,
 };
+use catstore::internals::replica::Mandate;
 use catstore::internals::replica::StateMachine;
+use catstore::internals::replica::raft::core::Core;
 use catstore::internals::replica::raft::member::{Member, Part};
 use catstore::internals::store::doubles::MemoryGenerations;
 use catstore::internals::store::keys::{RECORDS, chunk, is_part_of_collection, record_key};
@@ -211,4 +213,10 @@ impl World {
         };
         self.write(id, Transaction::single(KeyCommand::Delete(vec![key])));
     }
+}
+
+/// [`Bug::MandateBeforeOwnEntry`]: returns the mandate of a leader that may not have applied the entries of earlier terms.
+pub fn early_mandate<L: RaftLog>(core: &Core<L>) -> Mandate {
+    let followers = core.membership().voters.iter().copied().filter(|id| *id != core.id()).collect();
+    Mandate { term: core.term(), followers }
 }

@@ -31,6 +31,14 @@ pub enum Bug {
     SuspicionIgnored,
     /// A member that believes it is the leader serves reads without a lease.
     ReadWithoutLease,
+    /// A leader trusts its lease although its clocks may stop.
+    LeaseTrusted,
+    /// A new leader has a mandate before it has applied an entry of its term.
+    MandateBeforeOwnEntry,
+    /// The answer of a follower that is in a later term confirms a read.
+    LaterTermConfirms,
+    /// A forwarded request carries the answer that its sender took for the message before it.
+    AnswerReused,
     /// A member votes immediately after a restart.
     VoteAfterRestart,
     /// A leader keeps serving lease reads after it has sent `MsgTimeoutNow`.
@@ -122,7 +130,7 @@ pub enum Bug {
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 56] = [
+const BUGS: [(Bug, &str); 60] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -135,6 +143,10 @@ const BUGS: [(Bug, &str); 56] = [
     (Bug::RollbackUnnoticed, "rollbacks"),
     (Bug::SuspicionIgnored, "rollbacks"),
     (Bug::ReadWithoutLease, ""),
+    (Bug::LeaseTrusted, "reads"),
+    (Bug::MandateBeforeOwnEntry, ""),
+    (Bug::LaterTermConfirms, "reads"),
+    (Bug::AnswerReused, "reads"),
     (Bug::VoteAfterRestart, "reads"),
     (Bug::LeaseAfterTransfer, ""),
     (Bug::AppliedIndexNotAtomic, ""),

@@ -75,6 +75,15 @@ impl World {
                 self.start_burst(leader);
                 self.sys.net.isolate(Endpoint::Worker(leader), &all_nodes, until);
             }
+            FreezeLeader => {
+                let Some(node) = leader.and_then(|leader| self.workers.0.get_mut(&leader)) else { return };
+                let leader = node.id;
+                let duration = self.sys.between(1500, 5000) * MS;
+                pause(&mut self.sys, node, duration, true);
+                let until = self.sys.now + duration + self.sys.between(0, 1000) * MS;
+                self.sys.net.isolate(Endpoint::Worker(leader), &all_nodes, until);
+                self.sys.after(duration - 50 * MS, move |world| world.start_burst(leader));
+            }
             MessageLoss | Delays | Duplicates => {
                 let rate = self.sys.between(20, 300);
                 let max_delay = self.sys.between(20, 1500) * MS;
@@ -371,6 +380,15 @@ impl World {
     }
 }
 
+/// Suspends a node. Its clocks stop only in the runs in which they need not be exact.
+fn pause<M: SimMachine>(sys: &mut System, node: &mut Node<M>, duration: u64, stops_clocks: bool) {
+    if stops_clocks && !sys.has_exact_clocks {
+        node.freeze(sys, duration);
+    } else {
+        node.paused_until = sys.now + duration;
+    }
+}
+
 /// Injects a fault that affects a single node.
 fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, group: u32, fault: Fault) {
     let leader = nodes.leader(group).map(|(node, _)| node.id);
@@ -388,7 +406,9 @@ fn inject_node_fault<M: SimMachine>(sys: &mut System, nodes: &mut Nodes<M>, grou
         Pause => {
             // Half of the pauses may outlast a lease, and some of them the election timeout.
             let max_ms = if sys.one_in(2) { 900 } else { 5000 };
-            node.paused_until = sys.now + sys.between(50, max_ms) * MS;
+            let duration = sys.between(50, max_ms) * MS;
+            let stops_clocks = sys.one_in(2);
+            pause(sys, node, duration, stops_clocks);
         }
         SlowDisk => {
             node.slow_disk = (sys.between(5, 1500) * MS, sys.now + sys.between(500, 5000) * MS);

@@ -17,8 +17,10 @@ pub enum Fault {
     SnapshotDisk,
     /// A disk returns to its snapshot.
     RollBack,
-    /// A process is suspended.
+    /// A process is suspended, or its whole machine with its clocks.
     Pause,
+    /// The leader's machine is suspended with its clocks, and its clients reach it before the other members do.
+    FreezeLeader,
     /// Fsyncs become slow.
     SlowDisk,
     /// The network splits in two.
@@ -135,6 +137,7 @@ static MIGRATIONS: Profile = Profile {
         OneWayPartition,
         IsolateLeader,
         IsolateLeader,
+        FreezeLeader,
         MessageLoss,
         Delays,
         Duplicates,
@@ -167,6 +170,7 @@ static PROFILES: [Profile; 11] = [
             DiskError,
             Pause,
             Pause,
+            FreezeLeader,
             SlowDisk,
             Partition,
             Partition,
@@ -267,6 +271,9 @@ static PROFILES: [Profile; 11] = [
             Pause,
             Pause,
             Pause,
+            FreezeLeader,
+            FreezeLeader,
+            FreezeLeader,
             SlowDisk,
             SlowDisk,
             QuickRestart,
@@ -302,6 +309,8 @@ static PROFILES: [Profile; 11] = [
             Join,
             SplitJoint,
             SplitJoint,
+            FreezeLeader,
+            FreezeLeader,
             InterruptSnapshot,
             InterruptSnapshot,
             PowerLoss,
@@ -383,6 +392,7 @@ static PROFILES: [Profile; 11] = [
             Kill,
             OneWayPartition,
             Join,
+            FreezeLeader,
         ],
     },
     Profile {

@@ -32,10 +32,14 @@ impl Upgrade {
         Some(self.old_build.clone())
     }
 
+    /// Returns whether a process runs the old build, or is yet to.
+    pub fn has_old_build(&self) -> bool {
+        self.old_starts < OLD_PROCESSES || Arc::strong_count(&self.old_build.0) > 1
+    }
+
     /// Returns the version that the masters announce.
     pub fn cluster_version(&self) -> u32 {
-        let is_old_build_gone = self.old_starts == OLD_PROCESSES && Arc::strong_count(&self.old_build.0) == 1;
-        if is_old_build_gone { NEXT_VERSION } else { NEWEST_VERSION }
+        if self.has_old_build() { NEWEST_VERSION } else { NEXT_VERSION }
     }
 }
 
