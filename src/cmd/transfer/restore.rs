@@ -171,7 +171,7 @@ impl Args {
             catalog.check_target(objects, &client.cached_view().cluster).map_err(unchanged)?;
         }
         let time = self.at.unwrap_or(LATEST);
-        let saved = match catalog.read_settings(objects, time) {
+        let mut saved = match catalog.read_settings(objects, time) {
             Err(error) if error.code() == ErrorCode::Corrupt => {
                 if !self.operator.yes {
                     return Err(unchanged(error).hint("pass --yes to restore the keys without the settings"));
@@ -181,6 +181,13 @@ impl Args {
             }
             saved => saved?,
         };
+        for token in catalog.remove_revoked(objects, time, &mut saved, &reader.report)? {
+            let database = saved.of(token.database).name.unwrap_or_else(|| token.database.to_string());
+            output::eprint_line(format!(
+                "token {} of database {database} was revoked later, and is not restored",
+                token.name
+            ));
+        }
         let cluster = catalog.cluster.as_deref();
         let group = self
             .find_group(client, cluster, |group| catalog.slots_of_group(group, time).unwrap_or_default())?;

@@ -339,6 +339,14 @@ impl Inventory {
                 .collect(),
             ..Catalog::default()
         };
+        for object in &self.objects {
+            if let Object::Settings(record) = object {
+                // A session whose own record is lost most likely belongs to this cluster.
+                let writer =
+                    self.sessions.get(&record.session).filter(|writer| !writer.is_lost()).unwrap_or(session);
+                catalog.all_records.entry(writer.cluster.clone()).or_default().insert(*record);
+            }
+        }
         let branch = self.branch(session);
         for object in self.objects.iter().filter(|object| branch.contains(object)) {
             match *object {

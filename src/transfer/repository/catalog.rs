@@ -7,9 +7,10 @@
 
 use super::format::{self, Base, Segment, TimelineId};
 use super::objects::{Objects, damaged};
+use super::revocations::is_revoked;
 use super::settings::{self, Record};
 use crate::api::SlotSet;
-use crate::cluster::topology::SavedDatabases;
+use crate::cluster::topology::{DatabaseToken, SavedDatabases};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::replay::summarize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -140,6 +141,8 @@ pub struct Catalog {
     pub(super) timelines: BTreeMap<TimelineId, Timeline>,
     /// The settings of the databases, oldest first.
     pub(super) records: Vec<Record>,
+    /// The records of all branches, by the ID of their cluster.
+    pub(super) all_records: BTreeMap<String, BTreeSet<Record>>,
 }
 
 impl Catalog {
@@ -150,6 +153,42 @@ impl Catalog {
     /// [`ErrorCode::Corrupt`] if they are missing or damaged.
     pub fn read_settings(&self, objects: &Objects, time: u64) -> Result<SavedDatabases> {
         settings::read_at(&self.records, time, objects)
+    }
+
+    /// Removes the tokens from `saved`, the settings at `time`, that any cluster of the repository has revoked since, and
+    /// returns them. A damaged record is reported and skipped, because the next one knows as much.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the repository cannot be reached.
+    pub fn remove_revoked(
+        &self,
+        objects: &Objects,
+        time: u64,
+        saved: &mut SavedDatabases,
+        report: &dyn Fn(&str),
+    ) -> Result<Vec<DatabaseToken>> {
+        let mut revoked = Vec::new();
+        let Some(base) = self.records.get(settings::position_at(&self.records, time)) else {
+            return Ok(revoked);
+        };
+        for records in self.all_records.values() {
+            let mut history = Vec::new();
+            let since = records.iter().skip_while(|record| record.time < base.time);
+            for record in since.take_while(|_| !saved.tokens.is_empty()) {
+                match record.read(objects) {
+                    Err(error) if error.code() == ErrorCode::Corrupt => {
+                        report(&format!(
+                            "warning: a revocation of a token may be unknown: {}",
+                            error.detail()
+                        ));
+                    }
+                    read => history.push(read?),
+                }
+            }
+            revoked.extend(saved.tokens.extract_if(.., |token| is_revoked(token, &history)));
+        }
+        Ok(revoked)
     }
 
     /// Returns the databases that were dropped during a pause of the archiver that includes `time`. Nothing

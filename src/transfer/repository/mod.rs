@@ -34,6 +34,7 @@ mod playback;
 pub mod recent;
 pub mod restore;
 mod retention;
+mod revocations;
 mod route;
 mod settings;
 mod share;

@@ -14,7 +14,7 @@ pub(super) struct Record {
     /// Counted from 1, so that neither a gap nor a clock that is set back goes unnoticed.
     pub number: u32,
     /// When the archiver saw the settings, in Unix milliseconds.
-    time: u64,
+    pub time: u64,
     pub session: u32,
 }
 
