@@ -99,6 +99,22 @@ impl NodeSpec {
         command
     }
 
+    /// Runs `catstore init` with the credentials of this server, if it has any, unless it waits for a restore.
+    #[track_caller]
+    pub fn open_cluster(&self) {
+        let has_tokens = self.option("--token-file").is_some()
+            || self.env_vars.iter().any(|(name, _)| name == "CATSTORE_TOKEN_FILE");
+        if !has_tokens || self.args.iter().any(|arg| arg == "--await-restore") {
+            return;
+        }
+        let mut args = vec!["init".to_owned(), "--master".to_owned(), self.port.to_string()];
+        for name in ["--token-file", "--ca"] {
+            args.extend(self.option(name).into_iter().flat_map(|value| [name.to_owned(), value]));
+        }
+        let init = NodeSpec { program: crate::binary().to_owned(), args, cgroup_procs: None, ..self.clone() };
+        crate::run_command(init.command(), &[]).assert_exit(0);
+    }
+
     /// Starts the node without waiting for it.
     pub fn launch(&self) -> Node {
         Node::spawn(self.clone(), self.command())

@@ -21,9 +21,10 @@ pub fn binary() -> &'static str {
     &PATH
 }
 
-/// Returns the directory, such as `target/debug`, whose `deps` holds the running test.
+/// Returns the directory, such as `target/debug`, whose `build` holds the running test.
 pub fn profile_dir() -> PathBuf {
-    std::env::current_exe().unwrap().ancestors().nth(2).unwrap().to_owned()
+    let test = std::env::current_exe().unwrap();
+    test.ancestors().find(|dir| dir.ends_with("build")).and_then(Path::parent).unwrap().to_owned()
 }
 
 /// Makes the names of data directories unique.
@@ -255,6 +256,7 @@ pub fn found_cluster(mut specs: Vec<NodeSpec>) -> Vec<Node> {
     let mut servers: Vec<Node> = specs.iter().map(NodeSpec::launch).collect();
     servers.iter_mut().for_each(Node::wait_ready);
     servers.sort_by_key(Node::index);
+    servers[0].spec.open_cluster();
     servers
 }
 

@@ -7,6 +7,7 @@ use catstore::internals::kv::{Key, Request, Set, StringCommand, Transaction};
 use catstore::internals::rpc::frame::{Frame, FrameDecoder, HEADER_BYTES, Kind};
 use catstore::internals::rpc::handshake::{Hello, Prover, TokenKey};
 use catstore::internals::rpc::{Channel, Method, PROTOCOL_VERSION};
+use catstore::internals::version::OLDEST_VERSION;
 use catstore_client::error::{Error, ErrorCode};
 use catstore_harness::http_client::connect;
 use catstore_harness::tenants::{ADMIN, TenantCluster, WRITER};
@@ -126,7 +127,8 @@ fn invalid_peer_frames_close_only_their_connection() {
         let mut peer = Peer::open(node, &unproven);
         assert_eq!(peer.next().expect("a challenge").kind, Kind::Challenge);
         peer.assert_closed();
-        let older = [PREAMBLE, &frame(Kind::Hello, 0, PROTOCOL_VERSION - 1, hello(id, "")), &forged].concat();
+        let older = [PREAMBLE, &frame(Kind::Hello, 0, u64::from(OLDEST_VERSION) - 1, hello(id, "")), &forged]
+            .concat();
         assert_eq!(Peer::open(node, &older).assert_closed().unwrap().code(), ErrorCode::Conflict);
         let garbled_hello = frame(Kind::Hello, 0, PROTOCOL_VERSION, vec![0xff; 40]);
         for opening in [Vec::new(), garbled_hello, Rng::from_env().bytes(100)] {
