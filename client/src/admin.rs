@@ -172,6 +172,16 @@ impl Client {
         Ok(cleared["cleared"].as_u64().unwrap_or_default())
     }
 
+    /// Deletes every key of the [database](Client::database) that this client uses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorCode::UnknownOutcome`] if the keys may or may not have been deleted.
+    pub fn clear_database(&self) -> Result<()> {
+        let request = NodeRequest::write(Method::POST, format!("/flush?db={}", self.database_number()), &[]);
+        self.execute(Target::Any, &request, NodeResponse::bytes).map(drop)
+    }
+
     /// Recovers a group that has permanently lost its quorum, using the replica on worker `index`.
     ///
     /// Unless `accept_data_loss` is set, this is a dry run that reports what could be lost, or why the
@@ -340,7 +350,7 @@ impl Client {
         response.and_then(|response| response.unlimited().bytes()).map_err(|failure| failure.error)
     }
 
-    /// Opens a cluster that [awaits a restore](ClusterView::awaits_restore) to applications.
+    /// Opens a cluster that [is closed](ClusterView::awaits_restore) to applications.
     ///
     /// # Errors
     ///

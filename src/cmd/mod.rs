@@ -27,7 +27,7 @@ pub use exit::main;
 
 use crate::error::{Error, ErrorCode};
 use crate::kv;
-use admin::{activity, database, maintenance, rebalance, settings, status, token, verify};
+use admin::{activity, database, init, maintenance, rebalance, settings, status, token, verify};
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, uploads, usage, watch};
@@ -58,12 +58,18 @@ pub enum CliCommand {
     /// Run a complete store, alone or as one server of a cluster
     ///
     /// A server is a master and a worker in one process. For a cluster, run the same command with the same --peers on
-    /// each of three machines. A server that has lost its data directory rejoins when it is started again.
+    /// each of three machines, and then `catstore init` once. A server that has lost its data directory rejoins when it is started again.
     Server(nodes::ServerArgs),
     /// Run a master, which manages the cluster topology
     Master(nodes::MasterArgs),
     /// Run a worker, which stores keys and values
     Worker(nodes::WorkerArgs),
+    /// Open a new cluster of several servers to applications
+    ///
+    /// Servers with --peers and a token file create their cluster closed, so that they never serve an empty store after
+    /// losing their volumes. This command waits for them, opens the cluster, and prints its ID. It changes nothing in a
+    /// cluster that is open. `catstore restore` opens a cluster too.
+    Init(init::Args),
     /// Store a value under a key (alias: set)
     #[command(visible_alias = "set")]
     Put(put::Args),
@@ -104,7 +110,7 @@ pub enum CliCommand {
     /// Give each application a database with a size limit and tokens
     #[command(subcommand)]
     Database(database::Command),
-    /// Delete every key in a group, or in all groups
+    /// Delete every key of a database, or of groups
     Clear(maintenance::ClearArgs),
     /// Close a node's store without stopping the process
     Close(maintenance::CloseArgs),
@@ -215,10 +221,14 @@ impl Cli {
     ///
     /// The error is a [`crate::error::Error`] unless it comes directly from another library.
     pub fn run(self) -> anyhow::Result<()> {
+        if self.log_format().is_some() || matches!(self.command, CliCommand::Demo(_)) {
+            crate::system::keep_new_files_private();
+        }
         match self.command {
             CliCommand::Server(args) => args.run(),
             CliCommand::Master(args) => args.run(),
             CliCommand::Worker(args) => args.run(),
+            CliCommand::Init(args) => args.run(),
             CliCommand::Put(args) => args.run(),
             CliCommand::PutFile(args) => args.run(),
             CliCommand::Get(args) => args.run(),

@@ -113,7 +113,10 @@ pub struct NodeArgs {
     /// PEM private key for --tls-cert
     #[arg(long, value_name = "FILE", env = "CATSTORE_TLS_KEY")]
     pub tls_key: Option<PathBuf>,
-    /// Allow listening on a non-loopback address without a token
+    /// Allow listening on a non-loopback address without TLS. Whoever sees the traffic then has the tokens
+    #[arg(long, env = "CATSTORE_PLAINTEXT", value_parser = BoolishValueParser::new())]
+    pub plaintext: bool,
+    /// Allow listening on a non-loopback address without a token, and without TLS
     #[arg(long, conflicts_with = "token_file", env = "CATSTORE_INSECURE")]
     #[arg(value_parser = BoolishValueParser::new())]
     pub insecure: bool,
@@ -317,7 +320,7 @@ pub fn masters_or_default(addresses: &[String]) -> Vec<String> {
     if explicit.is_empty() { vec![DEFAULT_MASTER.to_owned()] } else { explicit }
 }
 
-fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
+pub fn parse_cluster_id(text: &str) -> Result<String, &'static str> {
     if text.len() != 32 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err("expected the 32 hexadecimal digits that `catstore status` shows");
     }
@@ -382,6 +385,7 @@ impl NodeArgs {
             tokens: self.token.file().map(Tokens::open).transpose()?,
             tls,
             insecure: self.insecure,
+            plaintext: self.plaintext,
             no_scripts: self.no_scripts,
             threads: self.threads.map(usize::from),
             cache: self.cache.unwrap_or_else(default_row_cache_size),

@@ -93,10 +93,10 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     let port = listener.port();
     spawn_thread("start", move || match start(&starting, port) {
         Ok(line) => {
-            service_manager::report_joined(&starting.view().cluster);
+            service_manager::report_started();
             // A blocked standard output stalls only this thread, and a closed one is no reason to stop.
-            let mut out = io::stdout().lock();
-            let _ = writeln!(out, "{line}").and_then(|()| out.flush());
+            let _ = writeln!(io::stdout(), "{line}").and_then(|()| io::stdout().flush());
+            report_when_open(&starting);
         }
         Err(error) => starting.shared.fail(error),
     })?;
@@ -201,6 +201,18 @@ fn supervise(node: &Node, listener: &dyn Listener) -> Result<Exit> {
         }
         check_roles(node)?;
     }
+}
+
+/// Names the cluster to the service manager once it is open. A machine must not be tied to one that was created
+/// because its volume was missing.
+fn report_when_open(node: &Node) {
+    if node.shared.routes.awaits_restore() {
+        log::warn!("the cluster is new, and keeps applications out; {}", super::OPENING_HINT);
+    }
+    while node.shared.routes.awaits_restore() {
+        std::thread::sleep(ROUTER_TICK_INTERVAL);
+    }
+    service_manager::report_joined(&node.view().cluster);
 }
 
 /// Fails if the node cannot continue, because of its main store or because it is a master that has been rejected.

@@ -18,15 +18,21 @@ pub struct Login {
 }
 
 impl Node {
-    /// Returns the current permissions of `token`, or `None` if it is unknown. A node without a token file treats
-    /// every caller as an administrator, unless the token has the form of a database's.
+    /// Returns whether a credential that the cluster does not know is refused. Without any token, it is ignored, so that
+    /// a client may keep the password of its Redis. With tokens, it may be a mistyped one, whose writes would go astray.
+    pub fn checks_credentials(&self) -> bool {
+        self.options().tokens.is_some() || !self.shared.database_tokens.is_empty()
+    }
+
+    /// Returns the current permissions of `token`, or `None` if it is unknown. A node without a token file treats a
+    /// caller without a token as an administrator.
     pub fn authenticate(&self, token: &[u8]) -> Option<Caller> {
         if is_database_token(token) {
             return self.shared.database_tokens.authenticate(token);
         }
         match &self.options().tokens {
             Some(tokens) => tokens.get().authenticate(token),
-            None => Some(Caller::admin()),
+            None => (token.is_empty() || !self.checks_credentials()).then(Caller::admin),
         }
     }
 
@@ -50,7 +56,7 @@ impl Node {
             let found = self.shared.database_tokens.log_in(token);
             if found.is_none() {
                 // The restore may bring the token back.
-                self.check_restored()?;
+                self.check_opened()?;
                 // The token may be newer than the topology on the disk, and the start includes an attempt to
                 // get a newer one.
                 let is_starting = !self.has_started.load(Ordering::Relaxed);
@@ -64,7 +70,8 @@ impl Node {
             Some(tokens) => {
                 tokens.get().find(token).cloned().map(|(caller, name)| (caller, login(name, None)))
             }
-            None => Some((Caller::admin(), Login::default())),
+            None => (!self.checks_credentials())
+                .then(|| (Caller::admin(), Login { token: token.to_vec(), ..Login::default() })),
         })
     }
 }

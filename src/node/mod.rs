@@ -111,6 +111,10 @@ pub struct Node {
     shards: shards::Shards,
 }
 
+/// Says how a new cluster is opened.
+pub const OPENING_HINT: &str =
+    "`catstore init` opens it empty; if it has had data, bring the volumes back, or run `catstore restore`";
+
 impl Node {
     fn new(options: NodeOptions) -> Result<Arc<Node>> {
         options.check()?;
@@ -127,6 +131,7 @@ impl Node {
             long: kv::Limits::long(options.transactions),
             scripts,
             notify_flags: Arc::clone(&shared.routes.notify_flags),
+            refuses_flush_of_all: Arc::clone(&shared.refuses_flush_of_all),
             random_seed: crate::system::random_u64()?,
             ..kv::Config::default()
         };
@@ -231,14 +236,14 @@ impl Node {
         self.shared.wait().map_or(Cause::Startup, |wait| wait.cause).public_error(code)
     }
 
-    /// Fails while applications are kept out, because the cluster [awaits a restore](ClusterView::awaits_restore).
+    /// Fails while applications are kept out, because the cluster [is closed](ClusterView::awaits_restore).
     #[inline]
-    pub fn check_restored(&self) -> Result<()> {
+    pub fn check_opened(&self) -> Result<()> {
         if self.shared.routes.awaits_restore() {
             // No restore can begin until the cluster exists.
             self.check_routes()?;
-            return Err(Error::new(ErrorCode::Starting, "the cluster was created with --await-restore")
-                .hint("retry when `catstore restore` has completed"));
+            return Err(Error::new(ErrorCode::Starting, "the cluster is new, and has not been opened")
+                .hint(OPENING_HINT));
         }
         Ok(())
     }
@@ -310,8 +315,8 @@ impl Node {
         monitoring::health::check_serving(self)
     }
 
-    /// Returns whether this node leads a group that has keys of `database`.
-    pub fn leads(&self, database: u8) -> bool {
+    /// Returns whether this node leads a group that has keys of the `database` with this name or number.
+    pub fn leads(&self, database: &str) -> bool {
         monitoring::health::leads(self, database)
     }
 

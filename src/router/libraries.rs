@@ -52,7 +52,8 @@ impl Router {
     /// topology, that includes the settled ones, because a group may have been promoted from an old replica.
     /// Blocks. Returns `None` if this node leads no group.
     pub fn catalogs_to_repair(&self, is_topology_new: bool) -> Option<Vec<LibraryOwner>> {
-        let snapshot = self.leading_replica()?.confirmed_snapshot_blocking(Instant::now() + DEFAULT_TIMEOUT).ok()?;
+        let snapshot =
+            self.leading_replica()?.confirmed_snapshot_blocking(Instant::now() + DEFAULT_TIMEOUT).ok()?;
         let slots = &snapshot.published.slots;
         let mut owners = Vec::new();
         for owner in SPREAD_OWNERS {

@@ -54,7 +54,7 @@ pub fn login_http(node: &Node, connection: &OpenConnection, authorization: Optio
 }
 
 /// Returns whether `authorization`, which [`login_http`] has accepted, is a `Bearer` token that the node has
-/// really checked. A node without a token file accepts any other text too.
+/// really checked. A cluster without any token accepts any other text too.
 pub fn is_valid_bearer(node: &Node, caller: &Caller, authorization: Option<&[u8]>) -> bool {
     let is_checked = node.options().tokens.is_some() || caller.own_database().is_some();
     is_checked && authorization.is_some_and(|header| credentials(header, BEARER).is_some())

@@ -88,6 +88,7 @@ impl DataDir {
             });
         }
         let locks = fs_util::lock_dir(&path)?;
+        fs_util::make_private(&path);
         let identity = match identity::read(&path)? {
             Some(identity) if identity.role != role => {
                 let path = path.display();

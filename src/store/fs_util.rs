@@ -4,9 +4,9 @@
 //! bytes. That line must match byte for byte, so a flipped bit anywhere in the file is detected.
 
 use crate::error::{Error, ErrorCode, Result};
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 
 /// Returns an I/O error of the form "cannot `action` `path`".
@@ -240,6 +240,25 @@ pub fn verify_checksummed(bytes: &[u8]) -> Option<&str> {
         return None;
     }
     std::str::from_utf8(content).ok()
+}
+
+/// Keeps other users out of `dir`. A mount point may belong to root, so its entries are closed too.
+pub fn make_private(dir: &Path) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    for path in entries.chain([dir.to_owned()]) {
+        if let Ok(mode) = fs::metadata(&path).map(|metadata| metadata.permissions().mode())
+            && mode & 0o077 != 0
+        {
+            // This fails only for what another user owns, which holds nothing of ours.
+            let _ = fs::set_permissions(&path, Permissions::from_mode(mode & !0o077));
+        }
+    }
+}
+
+/// Creates a temporary directory in `parent` that no other user can enter.
+pub fn private_temp_dir(parent: &Path) -> Result<tempfile::TempDir> {
+    let created = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir_in(parent);
+    created.map_err(|cause| io_error("use", parent, cause))
 }
 
 #[cfg(test)]

@@ -121,8 +121,7 @@ fn verify_stores(
     let disk = Arc::new(SystemDisk::new(&path.join(data_dir::LOG_DIR)));
     let generation = SegmentLog::read_generation(disk.clone(), identity.log_secret)?;
     let live = generation_path(&path.join(data_dir::STATE_DIR), generation);
-    let scratch =
-        tempfile::tempdir().map_err(|cause| fs_util::io_error("use", &std::env::temp_dir(), cause))?;
+    let scratch = fs_util::private_temp_dir(&std::env::temp_dir())?;
     link_or_copy_files(&live, scratch.path())?;
     let read_error = |cause| fs_util::io_error("read", path, cause);
     let dir_handle = Arc::new(File::open(path).map_err(read_error)?);

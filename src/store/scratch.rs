@@ -39,7 +39,7 @@ impl ScratchState {
     /// Creates an empty state in a new directory under `parent`.
     pub fn create(parent: &Path) -> Result<ScratchState> {
         let cannot_use = |cause| fs_util::io_error("use", parent, cause);
-        let dir = tempfile::tempdir_in(parent).map_err(cannot_use)?;
+        let dir = fs_util::private_temp_dir(parent)?;
         let disk = Arc::new(SystemDisk::new(dir.path()));
         let value_log = Arc::new(ValueLog::new(disk, SEGMENT_SIZE, MAX_INLINE_SIZE)?);
         let lock = Arc::new(File::open(dir.path()).map_err(cannot_use)?);

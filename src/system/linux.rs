@@ -6,6 +6,7 @@ use rustix::process::{Resource, Signal};
 use rustix::time::ClockId;
 use std::fs::{self, File};
 use std::io::{self, IoSliceMut};
+use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::path::{Path, PathBuf};
@@ -60,6 +61,34 @@ pub fn own_executable() -> PathBuf {
 /// Returns the path of an open file, without symbolic links.
 pub fn path_of(file: &File) -> io::Result<PathBuf> {
     fs::read_link(format!("{DESCRIPTOR_DIR}/{}", file.as_raw_fd()))
+}
+
+/// Returns the user ID of the local process that has connected from `client` to `port`, while it keeps its socket open.
+pub fn user_of_client(client: SocketAddr, port: u16) -> Option<u32> {
+    // The tables print an address as words of four bytes, each in the byte order of the machine.
+    let print = |octets: &[u8]| {
+        let words = octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+        format!("{}:{:04X}", words.collect::<String>(), client.port())
+    };
+    let tables = match client.ip().to_canonical() {
+        IpAddr::V4(ip) => vec![("tcp", print(&ip.octets())), ("tcp6", print(&ip.to_ipv6_mapped().octets()))],
+        IpAddr::V6(ip) => vec![("tcp6", print(&ip.octets()))],
+    };
+    let port = format!(":{port:04X}");
+    let mut users = Vec::new();
+    for (table, address) in tables {
+        for row in fs::read_to_string(format!("/proc/self/net/{table}")).unwrap_or_default().lines() {
+            if let [_, local, remote, _, _, _, _, user, _, inode, ..] =
+                row.split_whitespace().collect::<Vec<_>>()[..]
+                && local == address
+                && remote.ends_with(&port)
+            {
+                // A socket that has been closed has no inode, and is listed as root's.
+                users.push(user.parse().ok().take_if(|_| inode != "0"));
+            }
+        }
+    }
+    if let [user] = users[..] { user } else { None }
 }
 
 pub fn is_in_proc(file: &File) -> io::Result<bool> {
@@ -161,6 +190,18 @@ fn cgroup_cpu_quota(dir: &Path, read: impl Fn(&Path) -> Option<String>) -> Optio
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn client_has_a_user_only_while_its_socket_is_open() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let server = listener.local_addr().unwrap();
+        let stream = std::net::TcpStream::connect(server).unwrap();
+        let (_accepted, client) = listener.accept().unwrap();
+        assert_eq!(user_of_client(client, server.port()), Some(rustix::process::geteuid().as_raw()));
+        assert_eq!(user_of_client(client, server.port() ^ 1), None);
+        drop(stream);
+        assert_eq!(user_of_client(client, server.port()), None);
+    }
     use std::collections::HashMap;
 
     #[test]

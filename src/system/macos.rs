@@ -45,6 +45,10 @@ pub fn path_of(file: &File) -> io::Result<PathBuf> {
     Ok(OsString::from_vec(rustix::fs::getpath(file)?.into_bytes()).into())
 }
 
+pub fn user_of_client(_client: std::net::SocketAddr, _port: u16) -> Option<u32> {
+    None
+}
+
 pub fn is_in_proc(_: &File) -> io::Result<bool> {
     Ok(false)
 }

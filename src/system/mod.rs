@@ -18,7 +18,7 @@ use macos as platform;
 pub use platform::{
     COARSE_CLOCK, DESCRIPTOR_DIR, LEASE_CLOCK, boot_id, confine_helper, exit_with_parent, is_in_proc,
     lower_thread_priority, own_executable, path_of, peak_resident_bytes, preallocate, prefetch,
-    read_without_waiting, resident_bytes, set_user_timeout,
+    read_without_waiting, resident_bytes, set_user_timeout, user_of_client,
 };
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::Metadata;
@@ -187,6 +187,11 @@ fn spawn_or_queue(name: String, task: Task) {
 pub fn lower_limit(resource: Resource, limit: u64) -> io::Result<()> {
     let limit = Some(getrlimit(resource).maximum.map_or(limit, |maximum| maximum.min(limit)));
     Ok(setrlimit(resource, Rlimit { current: limit, maximum: limit })?)
+}
+
+/// Keeps other users out of every file and directory that this process creates from now on, also through a library.
+pub fn keep_new_files_private() {
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
 }
 
 pub fn host_name() -> String {

@@ -15,14 +15,18 @@ pub fn report_started_soon() {
     if std::env::var_os(SOCKET_VARIABLE).is_some() {
         super::spawn("service-start", || {
             std::thread::sleep(START_TIME);
-            notify("READY=1");
+            report_started();
         });
     }
 }
 
-/// Reports that this node is ready in `cluster`. `packaging/service` reads the ID from the status.
+pub fn report_started() {
+    notify("READY=1");
+}
+
+/// Reports that this node is ready in `cluster`, which is open. `packaging/service` reads the ID from the status.
 pub fn report_joined(cluster: &str) {
-    notify(&format!("READY=1\nSTATUS=joined cluster {cluster}"));
+    notify(&format!("STATUS=joined cluster {cluster}"));
 }
 
 fn notify(state: &str) {

@@ -86,6 +86,11 @@ pub struct Attempt {
 }
 
 impl Attempt {
+    /// Returns whether a restore has begun in a closed cluster whose [`highest_version`] is `version`.
+    pub fn has_begun(version: u64) -> bool {
+        version >= SKIPPED_VERSIONS
+    }
+
     /// Ends all earlier attempts, and continues above the `highest` version in the backup.
     pub fn begin(client: &Client, highest: u64) -> Result<Attempt> {
         let in_cluster = highest_version(client, &SlotSet::all())?;

@@ -120,6 +120,7 @@ class Deployment:
             self.servers.append(Server(self.machines[name], group, [*options, *tls]))
         for name in names:
             self.machines[name].wait_ready()
+        self.run("init")
         self.wait_until_healthy()
         self.update_balancers()
         return group

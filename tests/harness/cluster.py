@@ -59,7 +59,10 @@ class Cluster(Processes):
         options = ["--peers", ",".join(map(str, ports)), *options]
         for number, port in enumerate(ports):
             self.launch("server", port, *options, *(["--zone", zones[number]] if zones else []))
-        return [self.await_ready(node) for node in self.servers[-count:]]
+        servers = [self.await_ready(node) for node in self.servers[-count:]]
+        if self.tokens:
+            self.run("init")
+        return servers
 
     def restart(self, node):
         node.start()

@@ -54,6 +54,7 @@ class Fleet:
         self.scratch = Server(rig)
         self.scratch.start([self.scratch])
         self.start(*self.servers)
+        self.rig.must(self.servers, "init")
         self.settle()
         self.cluster = self.servers[0].report()["cluster"]
         self.workload = Workload(lambda: self.servers)

@@ -54,6 +54,7 @@ def start_together():
         machines, started = [cluster.add(name) for name in NAMES], time.monotonic()
         for machine in machines:
             cluster.start(machine)
+        run(BINARY, "init", env=cluster.env)
         wait_until("a write is acknowledged", lambda: cluster.redis("beta", "SET key value") == b"OK")
         print(f"started together: the first write was acknowledged after {time.monotonic() - started:.1f} s")
         cluster.check()
@@ -83,6 +84,7 @@ def replace_every_machine():
             cluster.start(machine)
         for machine in machines:
             machine.wait_ready()
+        run(BINARY, "init", env=cluster.env)
 
         def write(host):
             for number in itertools.takewhile(lambda _: not stop.is_set(), itertools.count()):

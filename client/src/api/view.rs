@@ -37,8 +37,7 @@ pub struct ClusterView {
     /// Whether the cluster is new, and accepts no requests until the servers that created it vote.
     #[serde(default)]
     pub forming: bool,
-    /// Whether the cluster was created with `--await-restore`, and keeps applications out until a restore has
-    /// completed.
+    /// Whether the cluster is new, and keeps applications out until `catstore init` or a restore has opened it.
     #[serde(default)]
     pub awaits_restore: bool,
     /// The version of the protocol and the formats that the nodes write. It rises once all of them have been upgraded.

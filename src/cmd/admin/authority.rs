@@ -33,6 +33,8 @@ pub struct Request<'a> {
     pub dropped_names: &'a [String],
     /// Creates a CA and appends it to the bundle, so that the certificates of both are valid during a rotation.
     pub new_ca: bool,
+    /// How long the certificates are valid.
+    pub days: u16,
 }
 
 /// A file to be written.
@@ -136,8 +138,8 @@ impl Request<'_> {
     }
 
     fn sign(&self, host: &str, names: Vec<String>, issuer: &Issuer<'_, KeyPair>) -> Result<[Output; 2]> {
-        // Apple platforms reject server certificates that are valid for more than 825 days.
-        let mut params = with_validity(CertificateParams::new(names).map_err(failed)?, host, 800);
+        let mut params =
+            with_validity(CertificateParams::new(names).map_err(failed)?, host, self.days.into());
         params.extended_key_usages = vec![rcgen::ExtendedKeyUsagePurpose::ServerAuth];
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().map_err(failed)?;

@@ -15,7 +15,7 @@ use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::node::tokens;
+use crate::node::{OPENING_HINT, tokens};
 use crate::transfer::lock;
 use serde::Serialize;
 use serde_json::json;
@@ -297,7 +297,7 @@ impl CommonArgs {
             "this URL contains the token `{}`, which is not shown again:",
             issued.token_name
         ));
-        super::token::restrict_redirected_stdout();
+        output::restrict_redirected_stdout();
         self.print(&issued, &format!("{}\n", issued.url))
     }
 }
@@ -404,7 +404,7 @@ impl ApplyArgs {
     fn apply(&self, mut declaration: DatabaseDeclaration) -> Result<DatabaseProgress> {
         let client = self.common.client.connect_promptly()?;
         if client.cached_view().awaits_restore {
-            return Err(Error::new(ErrorCode::Starting, "the cluster awaits `catstore restore`"));
+            return Err(Error::new(ErrorCode::Starting, "the cluster has not been opened").hint(OPENING_HINT));
         }
         declaration.pinned_to = self.group.as_deref().map(|group| find_group(&client, group)).transpose()?;
 

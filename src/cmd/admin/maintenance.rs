@@ -1,11 +1,11 @@
-//! Administrative commands: `clear` deletes all keys of a group, `close` and `open` control a node's store
+//! Administrative commands: `clear` deletes all keys of a database or a group, `close` and `open` control a node's store
 //! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
 
 use super::{member, status};
 use crate::api::{ClusterView, GroupState, MasterStatus, NodeState, Problem, PromoteReply, RecoverRequest};
 use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
-use crate::cmd::options::{AuthArgs, ClientArgs, connect};
+use crate::cmd::options::{AuthArgs, ClientArgs, connect, parse_database};
 use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
@@ -30,8 +30,11 @@ const BACKUP_WARNING: &str = "if you have a continuous backup, stop the group's 
 #[derive(Debug, clap::Args)]
 pub struct ClearArgs {
     /// Group to clear, identified by the index of the worker that created it
-    #[arg(value_name = "IDX", required_unless_present = "all", conflicts_with = "all")]
+    #[arg(value_name = "IDX", required_unless_present_any = ["all", "db"], conflicts_with_all = ["all", "db"])]
     index: Option<u32>,
+    /// Name or number of the database to clear
+    #[arg(long, value_name = "DATABASE", value_parser = parse_database, conflicts_with = "all")]
+    db: Option<String>,
     /// Clear all groups
     #[arg(long)]
     all: bool,
@@ -43,9 +46,16 @@ pub struct ClearArgs {
 }
 
 impl ClearArgs {
-    /// Prompts for confirmation and clears the groups.
+    /// Prompts for confirmation and clears the database or the groups.
     pub fn run(self) -> Result<()> {
         let client = self.client.connect_patiently()?;
+        if let Some(name) = &self.db {
+            let database = client.database(client.find_database(name)?)?;
+            if !self.yes {
+                output::confirm("clear", &format!("Delete every key of database {name}?"))?;
+            }
+            return database.clear_database();
+        }
         if !self.yes {
             let scope = self.index.map_or_else(|| "all groups".to_owned(), |index| format!("group {index}"));
             output::confirm("clear", &format!("Delete every key of every database in {scope}?"))?;

@@ -4,6 +4,7 @@ pub mod activity;
 mod authority;
 pub mod database;
 pub mod database_table;
+pub mod init;
 pub mod maintenance;
 mod member;
 pub mod rebalance;

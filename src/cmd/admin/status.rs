@@ -14,6 +14,7 @@ use crate::cmd::options::ClientArgs;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text::{self, or_dash};
 use crate::error::{Error, ErrorCode, Result};
+use crate::node::OPENING_HINT;
 use crate::system::Deployment;
 use serde_json::json;
 use std::cmp::Reverse;
@@ -30,7 +31,7 @@ const NO_BACKUP: &str = "no continuous backup, so mistakes cannot be undone";
 const MAX_DATABASE_ROWS: usize = 20;
 const MAX_NAMED_DATABASES: usize = 3;
 
-const AWAITS_RESTORE: &str = "the cluster keeps applications out until `catstore restore` has completed";
+const CLOSED: &str = "the cluster is new, and keeps applications out";
 const FORMING: &str = "the cluster is new, and serves requests once all of its servers have joined it";
 
 /// Arguments of `catstore status`.
@@ -98,7 +99,7 @@ fn check(status: &MasterStatus) -> Result<()> {
     }
     check_availability(status)?;
     if status.awaits_restore {
-        return Err(Error::new(ErrorCode::Starting, AWAITS_RESTORE));
+        return Err(Error::new(ErrorCode::Starting, CLOSED).hint(OPENING_HINT));
     }
     check_redundancy(status)
 }
@@ -391,7 +392,7 @@ impl<'a> SingleServer<'a> {
         out.extend(self.group.advice.iter().map(|line| format!("{line}\n")));
         out.extend(backup_note(&status.groups));
         if status.awaits_restore {
-            out += &format!("{AWAITS_RESTORE}\n");
+            out += &format!("{CLOSED}; {OPENING_HINT}\n");
         }
         out + &databases(status)
     }
@@ -463,7 +464,7 @@ pub fn render(status: &MasterStatus) -> String {
     out.extend(status.groups.iter().flat_map(|group| &group.advice).map(|line| format!("{line}\n")));
     out.extend(backup_note(&status.groups));
     if status.awaits_restore {
-        out += &format!("{AWAITS_RESTORE}\n");
+        out += &format!("{CLOSED}; {OPENING_HINT}\n");
     }
     if status.forming {
         out += &format!("{FORMING}\n");

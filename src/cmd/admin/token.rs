@@ -6,7 +6,6 @@ use crate::cmd::keys::get;
 use crate::cmd::terminal::output;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::tokens::{NAME_FIELD, new_token, parse_name};
-use rustix::fs::{FileType, Mode};
 use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -64,6 +63,9 @@ struct TlsArgs {
     /// node and client before the new certificates
     #[arg(long)]
     new_ca: bool,
+    /// Days for which the certificates are valid. Apple's platforms accept at most 825
+    #[arg(long, value_name = "N", default_value = "800", value_parser = clap::value_parser!(u16).range(2..=7300))]
+    days: u16,
 }
 
 impl TlsArgs {
@@ -74,6 +76,7 @@ impl TlsArgs {
             added_names: &self.san,
             dropped_names: &self.drop_san,
             new_ca: self.new_ca,
+            days: self.days,
         };
         // A cluster that has a CA also has its admin token, even if that is not here.
         let has_cluster = self.new_ca || request.sign_of_ca().is_some();
@@ -94,7 +97,7 @@ impl Args {
         match self.verb {
             Some(Verb::Tls(args)) => return args.run(),
             Some(Verb::Database) => {
-                restrict_redirected_stdout();
+                output::restrict_redirected_stdout();
                 return output::write(format!("{}\n", TokenSecret::random()?.token()).as_bytes());
             }
             None => {}
@@ -116,6 +119,7 @@ impl Args {
                 added_names: &[],
                 dropped_names: &[],
                 new_ca: false,
+                days: 0,
             };
             if request.sign_of_ca().is_some() {
                 return Err(Error::new(ErrorCode::Usage, format!("{} does not exist", self.file.display()))
@@ -137,7 +141,7 @@ impl Args {
                 let created = OpenOptions::new().write(true).create_new(true).mode(SECRET_MODE).open(path);
                 created.map_err(get::write_error(path))?;
             }
-            None => restrict_redirected_stdout(),
+            None => output::restrict_redirected_stdout(),
         }
         write_file(&self.file, &line, SECRET_MODE, true)?;
         match &self.output {
@@ -157,18 +161,6 @@ fn print_path(token_file: &Path) -> Result<()> {
     );
     let path = std::path::absolute(token_file).unwrap_or_else(|_| token_file.to_owned());
     output::write(format!("{}\n", path.display()).as_bytes())
-}
-
-/// Removes group and world access if standard output is a regular file. A shell redirection creates files
-/// that are usually world-readable.
-pub(super) fn restrict_redirected_stdout() {
-    let stdout = std::io::stdout();
-    let Ok(stat) = rustix::fs::fstat(&stdout) else { return };
-    if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
-        && let Err(error) = rustix::fs::fchmod(&stdout, Mode::from_raw_mode(stat.st_mode) & Mode::RWXU)
-    {
-        output::eprint_line(format!("catstore: warning: cannot restrict access to the output file: {error}"));
-    }
 }
 
 fn parse_host(name: &str) -> Result<String, &'static str> {

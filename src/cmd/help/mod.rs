@@ -10,7 +10,7 @@ use std::path::Path;
 
 /// The headings of `catstore --help`, each with its subcommands.
 const GROUPS: [(&str, &[&str]); 5] = [
-    ("Set up and run", &["server", "master", "worker", "demo", "database", "token", "completions"]),
+    ("Set up and run", &["server", "master", "worker", "init", "demo", "database", "token", "completions"]),
     ("Read and write keys", &["put", "put-file", "get", "stat", "list", "watch", "delete", "clear"]),
     ("Monitor", &["status", "top", "slowlog", "du", "uploads", "bench"]),
     ("Back up, undo and move data", &["backup", "restore", "history", "undo", "import", "export"]),
@@ -50,7 +50,7 @@ fn overview(command: &Command) -> String {
     let literal = command.get_styles().get_literal();
     let about = |command: &Command| command.get_about().map(ToString::to_string).unwrap_or_default();
     let usage = format!("{header}Usage:{header:#} catstore <COMMAND | --help | --version>");
-    let mut lines = vec![about(command), usage, String::new()];
+    let mut lines = vec![about(command), usage];
     for (heading, names) in GROUPS {
         lines.push(format!("{header}{heading}:{header:#}"));
         for subcommand in names.iter().filter_map(|name| command.find_subcommand(name)) {

@@ -9,6 +9,7 @@ use crate::error::{Error, ErrorCode, Result};
 use std::ffi::OsString;
 use std::fs::{File, Permissions};
 use std::io::{self, Seek, SeekFrom, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use tempfile::TempPath;
@@ -95,7 +96,8 @@ impl Args {
         let Some(target) = replaceable_target(path)? else {
             return copy(&mut File::options().append(true).open(path).map_err(write_error(path))?);
         };
-        let (mut file, temp_path) = create_sibling_temp_file(&target, 0o666).map_err(write_error(path))?;
+        let (mut file, temp_path) =
+            create_sibling_temp_file(&target, mode_for(&target)).map_err(write_error(path))?;
         signals::remove_on_signal(&temp_path)?;
         copy(&mut file)?;
         replace_file(&file, temp_path, &target)
@@ -196,10 +198,17 @@ impl Args {
             name.push(target.file_name().unwrap_or_default());
             name.push(".catstore-part");
             let path = target.with_file_name(name);
-            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
+            let mut options = File::options();
+            let file = options
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .mode(mode_for(target))
+                .open(&path)?;
             return Ok((file, TempPath::try_from_path(path)?));
         }
-        create_sibling_temp_file(target, 0o666)
+        create_sibling_temp_file(target, mode_for(target))
     }
 
     /// Appends the rest of the value to `file`. The existing contents are assumed to be a prefix of the
@@ -252,6 +261,11 @@ fn replaceable_target(path: &Path) -> Result<Option<PathBuf>> {
     }
     // Replace the target of a symbolic link rather than the link itself.
     std::fs::canonicalize(path).or_else(|_| std::path::absolute(path)).map(Some).map_err(write_error(path))
+}
+
+/// Returns the mode of a download that will become `target`. It has no more readers than a file that it replaces.
+fn mode_for(target: &Path) -> u32 {
+    if target.exists() { 0o600 } else { 0o666 }
 }
 
 /// Renames a temporary file to `target`, preserving the permissions of `target`.

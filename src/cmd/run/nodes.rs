@@ -50,6 +50,9 @@ pub struct ServerArgs {
     /// If this node creates the cluster, keep applications out until `catstore restore` has completed
     #[arg(long, env = "CATSTORE_AWAIT_RESTORE", value_parser = BoolishValueParser::new())]
     await_restore: bool,
+    /// Like --plaintext, unless there are --peers. The default command of the image has it
+    #[arg(long, hide = true)]
+    plaintext_if_alone: bool,
     #[command(flatten)]
     store: StoreArgs,
     #[command(flatten)]
@@ -229,6 +232,7 @@ impl ServerArgs {
         if peers.is_empty() {
             self.node.warn_of_other_stores("server", &node.data);
         }
+        node.plaintext |= self.plaintext_if_alone && peers.is_empty();
         node.server_group = Some(self.group);
         node.allow_hosts.extend(peers.iter().cloned());
         node.peers = peers;

@@ -6,6 +6,7 @@ use crate::api::Problem;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::telemetry::stderr;
+use rustix::fs::{FileType, Mode};
 use std::fmt;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -146,6 +147,18 @@ fn collapse_whitespace(text: &str) -> String {
 /// Converts an error to an RFC 9457 problem document. The status is 0 because there is no HTTP response.
 pub fn problem_details(error: &Error) -> Problem {
     Problem::new(error, error.code().as_str().replace('_', " "), 0)
+}
+
+/// Removes group and world access if standard output is a regular file. A shell redirection creates files
+/// that are usually world-readable.
+pub fn restrict_redirected_stdout() {
+    let stdout = std::io::stdout();
+    let Ok(stat) = rustix::fs::fstat(&stdout) else { return };
+    if FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
+        && let Err(error) = rustix::fs::fchmod(&stdout, Mode::from_raw_mode(stat.st_mode) & Mode::RWXU)
+    {
+        eprint_line(format!("catstore: warning: cannot restrict access to the output file: {error}"));
+    }
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ impl Args {
         crate::cmd::run::demo::exit_with_parent();
         service_manager::report_started_soon();
         // The repository holds every key.
-        rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
+        crate::system::keep_new_files_private();
         let stop = signals::shutdown_flag()?;
         exit_if_stopping_hangs(stop.clone())?;
         // It waits for the cluster itself, because a supervisor that restarts it would wait longer each time,
@@ -196,6 +196,7 @@ impl Keys<'_> {
                 return Err(Error::new(ErrorCode::Usage, "refusing to write an archive to a terminal")
                     .hint("specify a file, or redirect the output"));
             }
+            output::restrict_redirected_stdout();
             let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(write_error("standard output"))?;
             return self.write(format, stdout.into(), false, "standard output").map(drop);
         };

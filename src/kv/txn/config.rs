@@ -8,7 +8,7 @@ use crate::kv::tree::Sizes;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU16;
+use std::sync::atomic::{AtomicBool, AtomicU16};
 use std::sync::{Arc, OnceLock};
 
 /// The budget of a transaction.
@@ -106,6 +106,9 @@ pub struct Config {
     pub scripts: ScriptConfig,
     /// The [`NotifyFlags`](crate::kv::model::NotifyFlags) of the cluster, which can change at any time.
     pub notify_flags: Arc<AtomicU16>,
+    /// Set while databases have tokens, but this node has no token file. Whoever could flush all databases then has no
+    /// token, and is more likely an application that lacks its own than an operator.
+    pub refuses_flush_of_all: Arc<AtomicBool>,
     /// The `SCAN` cursors of this node, which scripts share with its clients.
     pub scan_cursors: Arc<ScanCursors>,
     /// Set once the node can have subscribers.
@@ -187,6 +190,7 @@ impl Default for Config {
             max_remembered_bytes: 256,
             scripts: ScriptConfig::default(),
             notify_flags: Arc::default(),
+            refuses_flush_of_all: Arc::default(),
             scan_cursors: Arc::default(),
             audience: Arc::default(),
             database_names: Arc::default(),

@@ -24,6 +24,7 @@ use crate::store::keys;
 use crate::store::record::{self, CHUNK_SIZE, ValueType};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
 /// The maximum total [`ListEntry::weight`] of the entries in a page. The first entry is included even if it exceeds
 /// this limit.
@@ -139,16 +140,12 @@ impl KeyspaceCommand {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
             Self::List(query) => caller.check_key(&query.prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
-            Self::Flush(query) => {
-                query.databases.iter().try_for_each(|database| caller.check_database(Some(database)))
-            }
-            Self::FlushWhole(databases) => {
-                databases.iter().try_for_each(|database| caller.check_database(Some(database)))
-            }
+            Self::Flush(query) => check_may_flush(txn, query.databases),
+            Self::FlushWhole(databases) => check_may_flush(txn, *databases),
             Self::ListUploads(database) | Self::AbortUploads(database, _) => {
                 caller.check_database(Some(*database))
             }
-            Self::Clear => caller.check_database(None),
+            Self::Clear => check_may_flush(txn, Databases::ALL),
         }?;
         match self {
             Self::Head => Ok(Reply::Head(Box::new(head(txn.environment.applied)))),
@@ -195,6 +192,16 @@ impl KeyspaceCommand {
             }
         }
     }
+}
+
+fn check_may_flush(txn: &Txn<'_>, databases: Databases) -> Result<(), Error> {
+    databases.iter().try_for_each(|database| txn.caller().check_database(Some(database)))?;
+    if databases == Databases::ALL && txn.config().refuses_flush_of_all.load(Ordering::Relaxed) {
+        let detail = "databases have tokens, so a client without one cannot empty them all";
+        return Err(Error::new(ErrorCode::Forbidden, detail)
+            .hint("name the database, as in `catstore clear --db NAME`, or use SELECT and FLUSHDB"));
+    }
+    Ok(())
 }
 
 /// Parses `FLUSHDB` or `FLUSHALL`, and returns the databases that it empties.

@@ -66,8 +66,10 @@ pub struct NodeOptions {
     pub tokens: Option<TokenFile>,
     /// If set, the node accepts and opens only TLS connections.
     pub tls: Option<Arc<NodeTls>>,
-    /// Allows listening on a non-loopback address without tokens.
+    /// Allows listening on a non-loopback address without tokens, and without TLS.
     pub insecure: bool,
+    /// Allows listening on a non-loopback address without TLS.
+    pub plaintext: bool,
     /// The number of network threads. The default is the number of CPUs minus one, but at least one.
     pub threads: Option<usize>,
     /// The size of the row cache, in bytes.
@@ -181,23 +183,40 @@ impl NodeOptions {
         founders
     }
 
+    /// Returns whether a cluster that this node creates keeps applications out until it is opened. Otherwise, servers
+    /// that have lost their volumes would serve an empty store to the tokens that their deployment declares.
+    pub fn creates_closed_cluster(&self) -> bool {
+        let is_deployment = self.mode() == Mode::Server && self.peers.len() > 1 && self.tokens.is_some();
+        self.awaits_restore || is_deployment && self.from_cluster.is_none()
+    }
+
     /// Validates the options.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorCode::Usage`] if other machines could connect without a token.
+    /// Returns [`ErrorCode::Usage`] if other machines could connect without a token, or read the traffic.
     pub fn check(&self) -> Result<()> {
-        if self.tokens.is_some() || self.insecure || is_loopback(&self.host) {
-            return Ok(());
+        let refuse = |problem: &str, hint: &str| {
+            let detail =
+                format!("--host {} accepts connections from other machines, but {problem}", self.host);
+            Err(Error::new(ErrorCode::Usage, detail).hint(hint))
+        };
+        if self.insecure || is_loopback(&self.host) {
+            Ok(())
+        } else if self.tokens.is_none() {
+            refuse(
+                "no token is configured",
+                "add --token-file FILE (CATSTORE_TOKEN_FILE), which `catstore token` creates, or --insecure",
+            )
+        } else if self.tls.is_none() && !self.plaintext {
+            refuse(
+                "without TLS, tokens and values would cross the network in clear",
+                "for a new cluster, add --tls-cert, --tls-key and --ca, whose files `catstore token tls` creates; \
+                 in a cluster without TLS, or on a network that you trust, set CATSTORE_PLAINTEXT=true or add --plaintext",
+            )
+        } else {
+            Ok(())
         }
-        Err(Error::new(
-            ErrorCode::Usage,
-            format!(
-                "--host {} accepts connections from other machines, but no token is configured",
-                self.host
-            ),
-        )
-        .hint("add --token-file FILE (CATSTORE_TOKEN_FILE), which `catstore token` creates, or --insecure"))
     }
 
     /// Returns the names to accept in `Host` headers, in addition to localhost and IP literals.
@@ -243,6 +262,7 @@ mod tests {
             tokens: None,
             tls: None,
             insecure: true,
+            plaintext: false,
             threads: None,
             cache: 0,
             no_scripts: false,
@@ -276,11 +296,14 @@ mod tests {
     }
 
     #[test]
-    fn public_host_requires_a_token() {
+    fn public_host_requires_a_token_and_tls() {
         assert!(options("127.0.0.1", None, false).check().is_ok());
         assert!(options("::1", None, false).check().is_ok());
         assert!(options("localhost", None, false).check().is_ok());
-        assert!(options("0.0.0.0", Some("admin t"), false).check().is_ok());
+        let in_clear = options("0.0.0.0", Some("admin t"), false);
+        assert!(in_clear.check().unwrap_err().to_string().contains("CATSTORE_PLAINTEXT"));
+        assert!(NodeOptions { plaintext: true, ..in_clear }.check().is_ok());
+        assert!(NodeOptions { plaintext: true, ..options("0.0.0.0", None, false) }.check().is_err());
         assert!(options("0.0.0.0", None, true).check().is_ok());
         assert_eq!(options("0.0.0.0", None, false).check().unwrap_err().code(), ErrorCode::Usage);
         assert_eq!(options("cats.example", None, false).check().unwrap_err().code(), ErrorCode::Usage);

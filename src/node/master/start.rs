@@ -87,7 +87,7 @@ pub fn create(master: &Master, dir: &mut DataDir, cluster: String, original: Opt
     let founders = if shared.is_server() { shared.options.peers.len() } else { 1 };
     let forming = (founders > 1 || original.is_some()).then_some(founders);
     let mut base = Topology { cluster, forming, ..original.map(Topology::into_copy).unwrap_or_default() };
-    base.settings.awaits_restore = shared.options.awaits_restore;
+    base.settings.awaits_restore = shared.options.creates_closed_cluster();
     bootstrap_master(dir, shared.address(), base, shared.options.master_cache())
 }
 

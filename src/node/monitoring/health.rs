@@ -81,10 +81,14 @@ pub fn check_ready(node: &Node) -> Result<()> {
     if error.code() == ErrorCode::NoQuorum && was_healthy { Ok(()) } else { Err(error) }
 }
 
-/// Returns whether this node leads a group that has keys of `database`.
-pub fn leads(node: &Node, database: u8) -> bool {
+/// Returns whether this node leads a group that has keys of the `database` with this name or number. The answer needs
+/// no token, so a name that does not exist gets that of a database in some group.
+pub fn leads(node: &Node, database: &str) -> bool {
     let Some(group) = node.group() else { return false };
-    let owners = node.router.groups_owning(&database_slots(database)).unwrap_or_default();
+    let owners = match node.view().find_database(database) {
+        Ok(number) => node.router.groups_owning(&database_slots(number)).unwrap_or_default(),
+        Err(_) => node.shared.routes.decoy_group(database).into_iter().collect(),
+    };
     owners.contains(&group) && node.replica().is_ok_and(|replica| replica.leader() == Leader::Local)
 }
 

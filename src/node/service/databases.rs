@@ -198,7 +198,7 @@ pub(super) async fn serve(
         }
         DatabaseRequest::Apply(name, declaration) => {
             // The restore brings back the databases under their old numbers, which must still be free.
-            node.check_restored()?;
+            node.check_opened()?;
             let number = apply(node, &admin, &name, &declaration, deadline).await?;
             announce_sub_database(node, &master.topology(), number).await;
             number

@@ -88,7 +88,8 @@ impl Drop for TokenInUse {
 }
 
 impl DatabaseTokens {
-    /// Adopts the tokens of `topology`, if that is newer. Returns whether a token has been revoked.
+    /// Adopts the tokens of `topology`, if that is newer. Returns whether a credential has ceased to be valid. That
+    /// includes the passwords that were ignored while there was no token.
     pub fn update(&self, topology: &Topology) -> bool {
         let mut known = self.known.lock();
         if topology.version() <= known.version {
@@ -116,7 +117,7 @@ impl DatabaseTokens {
             };
             new.insert(hash, entry);
         }
-        let has_revoked = old.keys().any(|hash| !new.contains_key(hash));
+        let has_revoked = old.keys().any(|hash| !new.contains_key(hash)) || old.is_empty() && !new.is_empty();
         drop(old);
         std::mem::swap(&mut *self.entries.write(), &mut new);
         has_revoked
@@ -138,6 +139,10 @@ impl DatabaseTokens {
         entries
             .retain(|_, entry| known.restrict(&entry.caller).map(|caller| entry.caller = caller).is_some());
         entries.len() < before
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.read().is_empty()
     }
 
     /// Returns the permissions of `token`, or `None` if it is unknown.

@@ -21,6 +21,7 @@ use founding::Founding;
 use parking_lot::Mutex;
 use routes::Routes;
 use std::collections::{BTreeMap, HashMap};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::thread::{Builder, JoinHandle, ThreadId};
@@ -61,6 +62,8 @@ pub struct Shared {
     pub peers: Peers,
     pub routes: Routes,
     pub database_tokens: DatabaseTokens,
+    /// See [`Config::refuses_flush_of_all`](crate::kv::Config::refuses_flush_of_all).
+    pub refuses_flush_of_all: Arc<AtomicBool>,
     pub founding: Founding,
     /// Becomes true at shutdown, after leadership was transferred and the listener stopped accepting.
     pub stopping: watch::Sender<bool>,
@@ -81,8 +84,9 @@ impl Shared {
         Ok(Shared {
             instance_id: random_u64()?,
             peers: Peers::new(&options)?,
-            routes: Routes::new(options.awaits_restore),
+            routes: Routes::new(options.creates_closed_cluster()),
             database_tokens: DatabaseTokens::default(),
+            refuses_flush_of_all: Arc::default(),
             founding: Founding::new(&options.host, &options.founders()),
             stopping: watch::Sender::new(false),
             request_rates: Mutex::default(),
@@ -143,6 +147,8 @@ impl Shared {
         if self.database_tokens.update(topology) {
             self.notify(Event::TokenRevoked);
         }
+        let refuses = self.options.tokens.is_none() && !self.database_tokens.is_empty();
+        self.refuses_flush_of_all.store(refuses, Ordering::Relaxed);
     }
 
     /// See [`DatabaseTokens::retire`].

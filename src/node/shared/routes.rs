@@ -16,6 +16,7 @@ pub struct Routes {
     local: RwLock<Local>,
     /// Set together with the first view, but stored separately because clients can read the view.
     cursor_key: OnceLock<CursorKey>,
+    decoy_key: OnceLock<[u8; 32]>,
     /// A copy of [`ClusterView::forming`], which every request checks.
     is_forming: AtomicBool,
     /// A copy of [`ClusterView::awaits_restore`], or the option until there is a view.
@@ -61,6 +62,15 @@ impl Routes {
         self.awaits_restore.load(Ordering::Relaxed)
     }
 
+    /// Returns the group in which a database `name` that does not exist seems to be. All nodes pick the same one, and a
+    /// stranger cannot predict it.
+    pub fn decoy_group(&self, name: &str) -> Option<u32> {
+        let key = self.decoy_key.get()?;
+        let rank = |group: &u32| *blake3::keyed_hash(key, format!("{group} {name}").as_bytes()).as_bytes();
+        let view = self.view.read();
+        view.groups.iter().filter(|group| !group.members.is_empty()).map(|group| group.group).max_by_key(rank)
+    }
+
     /// Fails while a new cluster waits for its founders.
     pub fn check_formed(&self) -> Result<()> {
         if !self.is_forming.load(Ordering::Relaxed) {
@@ -73,6 +83,8 @@ impl Routes {
     /// Replaces the view if `topology` is newer, keeping the known leaders. Returns whether it was replaced.
     pub(super) fn update(&self, topology: &Topology) -> bool {
         self.cursor_key.get_or_init(|| CursorKey::new(&topology.secret));
+        self.decoy_key
+            .get_or_init(|| blake3::derive_key("catstore decoy database", topology.secret.expose()));
         let mut view = topology.view();
         let mut cached = self.view.write();
         let is_newer = cached.cluster.is_empty() || view.version() > cached.version();

@@ -154,7 +154,12 @@ impl<'a> MigrationDriver<'a> {
     fn new(router: &'a Router, worker: &'a Worker, origin: Instant) -> Option<MigrationDriver<'a>> {
         let replica = worker.store.replica().ok()?;
         let (Leader::Local, term) = (replica.leader(), replica.term()) else { return None };
-        let snapshot = replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?;
+        // Outside a migration, the migrator only proposes entries, which a deposed leader cannot commit.
+        let is_idle = replica.has_lease() && worker.shared.view().migrations.is_empty();
+        let mut snapshot = replica.snapshot().ok()?;
+        if !is_idle || snapshot.published.control.migrations.active_id().is_some() {
+            snapshot = replica.confirmed_snapshot_blocking(Instant::now() + CONFIRM_TIMEOUT).ok()?;
+        }
         Some(MigrationDriver { router, worker, origin, replica, term, snapshot, view: worker.shared.view() })
     }
 

@@ -69,7 +69,12 @@ impl Router {
     /// # Errors
     ///
     /// Those of [`Replica::confirmed_snapshot`].
-    pub(super) async fn prove(&self, replica: &Arc<Replica<Keyspace>>, proof: Proof, deadline: Instant) -> Result<()> {
+    pub(super) async fn prove(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        proof: Proof,
+        deadline: Instant,
+    ) -> Result<()> {
         if self.try_to_prove(replica, proof).await != Proof::Complete {
             replica.confirmed_snapshot(deadline).await?;
         }
@@ -77,10 +82,16 @@ impl Router {
     }
 
     /// Completes `proof` if at most one question is enough for that.
-    pub(in crate::router) async fn try_to_prove(&self, replica: &Arc<Replica<Keyspace>>, proof: Proof) -> Proof {
+    pub(in crate::router) async fn try_to_prove(
+        &self,
+        replica: &Arc<Replica<Keyspace>>,
+        proof: Proof,
+    ) -> Proof {
         let is_complete = match proof {
             Proof::Complete => true,
-            Proof::Answer(answer) => replica.mandate().is_some_and(|mandate| mandate.is_confirmed_by(&[answer])),
+            Proof::Answer(answer) => {
+                replica.mandate().is_some_and(|mandate| mandate.is_confirmed_by(&[answer]))
+            }
             Proof::Missing => false,
         };
         if is_complete || replica.may_read_alone() || *self.join_question(replica).is_confirmed.wait().await {
@@ -144,7 +155,8 @@ async fn ask_followers(mandate: &Mandate, host: &dyn Host, client: &rpc::Client)
     let mut answers = SmallVec::<TermAnswer, 4>::new();
 
     // The quickest followers are enough, unless one of them is late or disagrees.
-    let ranking = RANKING.with_borrow(Clone::clone).filter(|ranking| asked_at < ranking.asked_at + RANKING_INTERVAL);
+    let ranking =
+        RANKING.with_borrow(Clone::clone).filter(|ranking| asked_at < ranking.asked_at + RANKING_INTERVAL);
     let mut others = mandate.followers.clone();
     if let Some(Ranking { quickest, took, .. }) = ranking {
         others.retain(|member| !quickest.contains(member));

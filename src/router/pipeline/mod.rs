@@ -154,7 +154,10 @@ impl Router {
         }
         let mut result = match destination {
             Destination::Local => into_attempt_result(match self.replica() {
-                Ok(replica) => self.execute_locally(&replica, request.into(), Proof::Missing, Instant::now() + timeout).await,
+                Ok(replica) => {
+                    self.execute_locally(&replica, request.into(), Proof::Missing, Instant::now() + timeout)
+                        .await
+                }
                 Err(error) => Err(error),
             }),
             Destination::Remote(index) => match address_of(view, group, index) {

@@ -139,12 +139,11 @@ pub fn live() -> HttpResponse {
     respond::text("ok".to_owned())
 }
 
-/// Handles `GET /readyz`. It names only the kind of a wait to start, because the caller may have no token. For the same
-/// reason, a database that does not exist looks like one that another node leads.
+/// Handles `GET /readyz`. It names only the kind of a wait to start, because the caller may have no token.
 pub fn ready(mut call: Call<'_>, connection: &OpenConnection) -> Result<HttpResponse> {
     let node = call.node;
     let is_preferred = match call.query.text("leads")? {
-        Some(database) => node.view().find_database(&database).is_ok_and(|number| node.leads(number)),
+        Some(database) => node.leads(&database),
         None => true,
     };
     let checked = node.check_ready().and_then(|()| connection.check_client_permits());

@@ -29,6 +29,7 @@ pub enum Operation {
     ShorthandPutFile,
     ShorthandDelete,
     Clear,
+    Flush,
     Command,
     Session,
     SlowLog,
@@ -228,6 +229,11 @@ pub static ENDPOINTS: &[Endpoint] = &[
         "Delete a key",
         &[200, 404, 412],
         TEXT,
+    ),
+    on("POST", "/flush", &["db"], Write, "clear", Op::Flush).doc(
+        "Delete all keys of a database",
+        &[200],
+        OBJECT,
     ),
     on("GET DELETE POST", "/clear/{index}", &[], Write, "clear", Op::Clear).doc(
         "Delete all keys of a group",

@@ -217,7 +217,7 @@ impl Handler {
         check_condition_lengths(request)?;
 
         // Until a restore has finished, only its own requests may touch keys.
-        if let (Err(error), Access::Read | Access::Write) = (self.node.check_restored(), endpoint.access)
+        if let (Err(error), Access::Read | Access::Write) = (self.node.check_opened(), endpoint.access)
             && !matches!(endpoint.operation, Operation::Load | Operation::Database(_))
             && !percent_encoding::percent_decode_str(rest).decode_utf8_lossy().contains(STAGING_INFIX)
         {
@@ -322,6 +322,7 @@ impl Handler {
             Operation::ShorthandPutFile => Box::pin(shorthand::put_file(call)).await,
             Operation::ShorthandDelete => Box::pin(shorthand::delete(call)).await,
             Operation::Clear => Box::pin(shorthand::clear(call)).await,
+            Operation::Flush => Box::pin(shorthand::flush(call)).await,
             Operation::Command => Box::pin(console::command(call, self.run_command)).await,
             Operation::Session => Ok(Box::pin(console::session(call)).await),
             Operation::SlowLog => Box::pin(console::slow_log(call)).await,

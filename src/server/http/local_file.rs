@@ -2,20 +2,25 @@
 //!
 //! Only regular files below `--files` may be read. The requested path is checked component by component, and the
 //! resolved path is checked again after the file is opened, so that a symbolic link cannot escape the directory.
+//!
+//! Without `--files`, that is the working directory, which nobody has chosen to share. Other users of the machine then
+//! get only what they could read themselves.
 
 use super::params::content_type_of_path;
 use super::secret_files;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::blocking;
+use crate::system::user_of_client;
 use actix_web::dev::Payload;
 use bytes::Bytes;
 use futures_util::stream;
 use std::ffi::OsStr;
-use std::fs::{File, OpenOptions};
+use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Read as _};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 /// Bytes per read.
@@ -29,6 +34,7 @@ pub struct LocalFile {
     pub length: u64,
     /// The content type that the file name suggests.
     pub content_type: String,
+    resolved: PathBuf,
 }
 
 impl LocalFile {
@@ -71,7 +77,38 @@ pub fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]
         )
         .hint("to store it anyway, upload it with `catstore put-file` or PUT /kv/KEY"));
     }
-    Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&requested) })
+    Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&requested), resolved })
+}
+
+/// Returns the result of [`open_below`] if the file is public, or if `client` is a process of this node's user or of root.
+/// `port` is the one that it has connected to. Performs blocking I/O.
+///
+/// # Errors
+///
+/// Another client gets the same error whether or not the file exists.
+pub fn withhold_from_stranger(
+    opened: Result<LocalFile>,
+    path: &[u8],
+    client: SocketAddr,
+    port: u16,
+) -> Result<LocalFile> {
+    let is_trusted = |user| user == 0 || user == rustix::process::geteuid().as_raw();
+    if opened.as_ref().is_ok_and(is_public) || user_of_client(client, port).is_some_and(is_trusted) {
+        return opened;
+    }
+    let detail = format!("{} is not a file that every user of this machine can read", printable(path));
+    Err(Error::new(ErrorCode::Forbidden, detail)
+        .hint("upload it with `catstore put-file`, or start the worker with --files DIR"))
+}
+
+/// Returns whether every user can reach and read the file. An access control list may keep some of them out.
+fn is_public(opened: &LocalFile) -> bool {
+    let grants =
+        |metadata: io::Result<Metadata>, bits| metadata.is_ok_and(|found| found.mode() & bits == bits);
+    let has_list = |path: &Path| rustix::fs::getxattr(path, "system.posix_acl_access", &mut [0u8; 0]).is_ok();
+    grants(opened.file.metadata(), 0o044)
+        && opened.resolved.ancestors().skip(1).all(|dir| grants(dir.metadata(), 0o011))
+        && !opened.resolved.ancestors().any(has_list)
 }
 
 fn check_components(path: &[u8]) -> Result<()> {

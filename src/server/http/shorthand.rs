@@ -7,6 +7,7 @@ use super::body::BodyReader;
 use super::call::Call;
 use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, bad_request};
 use super::{local_file, respond, values};
+use crate::access::{Databases, Role};
 use crate::api::GroupView;
 use crate::encoding::percent;
 use crate::encoding::text::printable;
@@ -14,6 +15,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
 use crate::limits::blocking;
 use crate::node::Node;
+use crate::router::Scope;
 use actix_web::HttpResponse;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
@@ -48,7 +50,19 @@ pub async fn put_file(call: Call<'_>) -> Result<HttpResponse> {
         );
     };
     let token_files: Vec<_> = node.options().tokens.iter().flat_map(|file| file.paths()).cloned().collect();
-    let file = blocking(move || local_file::open_below(&root, &data, &token_files, &path)).await?;
+    let is_admin = node.options().tokens.is_some() && call.caller.role == Role::Admin;
+    let is_permitted =
+        is_admin || node.options().worker.as_ref().is_some_and(|worker| worker.files.is_some());
+    let client = call.connection().address;
+    let port = match node.options().port {
+        0 => crate::node::address::split(node.address()).1.unwrap_or_default(),
+        port => port,
+    };
+    let file = blocking(move || {
+        let opened = local_file::open_below(&root, &data, &token_files, &path);
+        if is_permitted { opened } else { local_file::withhold_from_stranger(opened, &path, client, port) }
+    });
+    let file = file.await?;
     let content_type = file.content_type.clone();
     let length = file.length;
     let body = BodyReader::new(node, file.into_payload(), Some(length));
@@ -89,6 +103,23 @@ pub async fn clear(call: Call<'_>) -> Result<HttpResponse> {
     let clear = call.node.router.clear(call.caller, group, id, call.options()?);
     let keys = call.audited(what, clear).await?;
     Ok(respond::json(&serde_json::json!({ "group": group, "cleared": keys }), false))
+}
+
+/// `/flush?db=DATABASE`: removes every key of a database.
+pub async fn flush(call: Call<'_>) -> Result<HttpResponse> {
+    if !call.request.query_string().contains("db=") {
+        return Err(bad_request("the database is not named").hint("add ?db=NAME"));
+    }
+    if call.unconditional_request_id("remove the headers; a flush is unconditional")?.is_some() {
+        return Err(bad_request("Catstore-Request-Id is not supported for a flush").hint("omit the header"));
+    }
+    let database = call.database.0;
+    let what = format!("flush of database {}", call.node.view().database_label(database));
+    let what = crate::server::auth::with_restore_point(call.node, call.caller, Some(database), what).await;
+    let flush =
+        call.node.router.flush(call.caller, Databases::only(database), &Scope::Cluster, call.options()?);
+    call.audited(what, flush).await?;
+    Ok(respond::json(&serde_json::json!({ "flushed": call.numbering.shown(database) }), false))
 }
 
 /// Checks that `index` identifies a group. A group takes its index from the worker that created it, so the index of

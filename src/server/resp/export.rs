@@ -39,7 +39,7 @@ impl Export {
     /// [`ErrorCode::Overloaded`] if too many are in progress.
     pub(super) fn start(node: &Arc<Node>, caller: &Caller, only_functions: bool) -> Result<Export> {
         node.check_routes()?;
-        node.check_restored()?;
+        node.check_opened()?;
         let permit = pools::RDB_DOWNLOADS.reserve(caller.tenant(), 1)?;
         let (sender, receiver) = mpsc::channel(QUEUED_PIECES);
         let node = Arc::clone(node);

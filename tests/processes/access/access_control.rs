@@ -71,7 +71,12 @@ fn requests_without_a_valid_token_are_rejected() {
         assert!(stderr.contains("--token-file") && stderr.contains("--insecure"), "{stderr}");
         assert!(!spec.data.exists(), "a failed start created the data directory");
     }
-    env.start("master", &["--host", "0.0.0.0", "--token-file", &file]).get("/master").assert_status(401);
+    // With a token, it also requires TLS or `--plaintext`.
+    let spec = env.node_spec("master", free_port(), &["--host", "0.0.0.0", "--token-file", &file]);
+    let stderr = spec.expect_failure().stderr;
+    assert!(stderr.contains("--tls-cert") && stderr.contains("CATSTORE_PLAINTEXT"), "{stderr}");
+    assert!(!spec.data.exists(), "a failed start created the data directory");
+    spec.env("CATSTORE_PLAINTEXT", "true").spawn().get("/master").assert_status(401);
     env.start("master", &["--host", "0.0.0.0", "--insecure"]).get("/master").assert_status(200);
 }
 

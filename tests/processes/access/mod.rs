@@ -10,6 +10,8 @@ mod certificate_validation;
 mod cross_site_requests;
 mod database_tokens;
 mod own_database;
+mod private_files;
 mod put_file_secrets;
 mod tenant_isolation;
 mod tls_connections;
+mod without_token_file;

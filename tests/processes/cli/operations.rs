@@ -243,10 +243,7 @@ fn subcommands_and_man_pages_have_the_examples() {
     let mut command = env.command(binary());
     command.args(["help", "server"]).env("COLUMNS", "80");
     let help = run_command(command, &[]).assert_exit(0).text();
-    assert!(
-        help.contains("  catstore server --peers alpha,beta,gamma --token-file catstore-token\n"),
-        "{help}"
-    );
+    assert!(help.contains("  catstore server --peers alpha,beta,gamma\n"), "{help}");
 
     env.run(&["manual", "."]).assert_exit(0);
     let page = |name: &str| fs::read_to_string(env.path("cwd").join(name)).unwrap();

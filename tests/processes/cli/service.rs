@@ -25,5 +25,6 @@ fn start_returns_without_the_peers_and_status_waits_for_them() {
     let _others = [second.launch(), third.launch()];
     let status = env.run(&["status", "--wait", "--json", "--master", &peers]).assert_exit(0).json();
     assert_eq!(status["groups"][0]["voters"].as_array().unwrap().len(), 3, "{status}");
-    assert_eq!(receive(), format!("READY=1\nSTATUS=joined cluster {}", status["cluster"].as_str().unwrap()));
+    assert_eq!(receive(), "READY=1");
+    assert_eq!(receive(), format!("STATUS=joined cluster {}", status["cluster"].as_str().unwrap()));
 }

@@ -9,6 +9,8 @@ mod health_checks;
 mod interrupted_clone;
 mod late_routing_table;
 mod node_replacement;
+mod one_clone;
+mod opening;
 mod peer_protocol;
 mod port_mapping;
 mod rolling_upgrade;

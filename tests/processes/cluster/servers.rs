@@ -624,6 +624,6 @@ fn cluster_that_awaits_a_restore_tells_applications_to_retry() {
     let env = TestEnv::new();
     let server = env.server(&["--await-restore"]);
     let reply = Redis::connect(server.port).unwrap().query(&format!("AUTH catdb_{}", "a".repeat(40)));
-    reply.unwrap().assert_error("LOADING the cluster was created with --await-restore");
+    reply.unwrap().assert_error("LOADING the cluster is new, and has not been opened");
     env.run_at(&server, &["status", "--check"]).assert_exit(3);
 }

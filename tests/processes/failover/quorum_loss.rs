@@ -98,3 +98,20 @@ fn two_member_group_depends_only_on_its_voter() {
     workload.finish_and_check(&fleet.ports());
     fleet.assert_running();
 }
+
+/// A leader whose machine was paused cannot tell that from followers that have only just gone silent.
+#[test]
+fn leader_answers_nothing_from_its_lease_alone() {
+    let fleet = catstore_harness::fleet::Fleet::start(3, &[]);
+    let leader = fleet.wait_stable();
+    fleet.members[leader].put("A", "happy");
+    for follower in fleet.followers(leader) {
+        fleet.members[follower].signal(rustix::process::Signal::STOP);
+    }
+    // A signal takes effect a little later.
+    catstore_harness::sleep_ms(50);
+    for (method, path) in [("GET", "/kv/A"), ("DELETE", "/kv/missing")] {
+        let reply = fleet.members[leader].request(method, path, &[("Catstore-Deadline", "300")], None);
+        assert!(reply.status >= 500, "{method} {path}: {}", reply.status);
+    }
+}

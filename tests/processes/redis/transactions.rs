@@ -189,11 +189,12 @@ fn messages_of_pipelined_transactions_stay_in_order_across_groups() {
 fn transaction_reaches_only_the_groups_of_its_databases() {
     let cluster = Cluster::start();
     let other = cluster.gateway();
-    let created =
-        cluster.run(&["database", "create", "blog", "--group", &other.index().to_string(), "--json"]);
-    let bearer = format!("Bearer {}", created.assert_exit(0).json()["token"].as_str().unwrap());
+    cluster.run(&["database", "create", "blog", "--group", &other.index().to_string()]).assert_exit(0);
+    cluster.run(&["database", "revoke", "blog", "default"]).assert_exit(0);
     let mut client = Redis::connect(cluster.server.port).unwrap();
     client.transaction(&["FLUSHALL", "SET a 1"]).assert_error("CROSSSLOT");
+    let issued = cluster.run(&["database", "token", "blog", "--name", "app", "--json"]);
+    let bearer = format!("Bearer {}", issued.assert_exit(0).json()["token"].as_str().unwrap());
 
     // A load that only tags an undo has no key, and so no slot. It must not need the group that has slot 0.
     cluster.server.get("/close/0").assert_status(200);

@@ -660,6 +660,9 @@ fn shutdown_transfers_leadership_even_to_a_learner() {
         });
         let leader = group.members.keys().copied().find(|id| *id != 1 && group.is_leader(*id)).unwrap();
         group.put(leader, 9);
+        // A sole voter first waits for its learner.
+        assert_eq!(group.response(9).is_none(), size == 2);
+        group.ticks_until(|group| group.members[&leader].core().has_applied_entire_log());
         assert!(matches!(group.response(9), Some(Ok(_))), "{size} members");
     }
 }

@@ -256,7 +256,7 @@ function describeHealth(status, workers, owners, noun) {
     .filter(master => master.keeps_up === false || !['open', 'unknown'].includes(master.state)).length;
   const hasLeader = status.masters.some(master => master.leader);
   const problems = [
-    status.awaits_restore && 'applications are kept out until catstore restore has completed',
+    status.awaits_restore && 'applications are kept out until catstore init or catstore restore has opened the cluster',
     status.forming && 'the new cluster is waiting for all of its servers',
     unavailable && `${plural(unavailable, 'group')} unavailable`,
     down && `${plural(down, noun)} down`,

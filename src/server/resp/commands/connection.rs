@@ -189,7 +189,7 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
 
 /// Returns whether the node takes `password` for a token. Any other password is accepted.
 fn is_checked(session: &Session, password: &[u8]) -> bool {
-    session.node.options().tokens.is_some() || is_database_token(password)
+    session.node.checks_credentials() || is_database_token(password)
 }
 
 fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {

@@ -785,7 +785,7 @@ impl Client {
             caller.check_role(spec.role).map_err(|error| from_error(&error))?;
         }
         if let (Err(error), Handler::Data(_) | Handler::Keyspace(_) | Handler::Libraries) =
-            (self.session.node.check_restored(), spec.handler)
+            (self.session.node.check_opened(), spec.handler)
         {
             return Err(from_error(&error));
         }

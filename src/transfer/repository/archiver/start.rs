@@ -28,7 +28,7 @@ pub fn archive(settings: Settings<'_>) -> Result<()> {
     let Settings { client, objects, .. } = settings;
     let mut view = client.cluster()?;
     if view.awaits_restore {
-        (settings.report)("waiting until the cluster has been restored");
+        (settings.report)("waiting until the cluster has been opened or restored");
     }
     while view.awaits_restore {
         if settings.stop.load(Ordering::Relaxed) {

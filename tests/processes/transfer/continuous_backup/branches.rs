@@ -268,3 +268,32 @@ fn restore_asks_if_a_database_may_have_had_another_owner() {
     let output = env.run_at(&server, &["restore", "--at", &at, "--db", "shop", "--into-db", "2"]);
     assert!(output.code == 2 && output.stderr.contains("another application"), "{output:?}");
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn restore_of_an_earlier_moment_keeps_a_revocation_and_undoes_a_drop() {
+    let env = TestEnv::new();
+    let old = env.server(&[]);
+    let tokens = ["shop", "blog"].map(|name| {
+        let url = env.run_at(&old, &["database", "create", name]).assert_exit(0).text();
+        url.split([':', '@']).find(|part| part.starts_with("catdb_")).unwrap().to_owned()
+    });
+    let repository = Repository::directory(&env);
+    let archiver = repository.follow(&old.address(), &[]);
+    repository.catch_up();
+    let before = moment();
+    env.run_at(&old, &["database", "token", "shop", "--name", "second"]).assert_exit(0);
+    env.run_at(&old, &["database", "revoke", "shop", "default"]).assert_exit(0);
+    env.run_at(&old, &["database", "drop", "blog", "--yes"]).assert_exit(0);
+    repository.catch_up();
+    archiver.signal(Signal::TERM);
+    archiver.assert_exit(0);
+    drop(old);
+
+    let new = env.server(&[]);
+    let said = repository.restore(&["--at", &before, "--master", &new.address()]).assert_exit(0).stderr;
+    assert!(said.contains("token default of database shop was revoked"), "{said}");
+    let [shop, blog] = tokens.map(|token| Redis::connect(new.port).unwrap().call(&["AUTH", &token]));
+    shop.assert_error("WRONGPASS");
+    assert_eq!(blog.text(), "OK");
+}
