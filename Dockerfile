@@ -47,6 +47,7 @@ HEALTHCHECK --interval=5s --timeout=3s --start-period=60s \
     CMD curl --fail --silent --show-error --insecure --noproxy '*' \
         "http${CATSTORE_TLS_CERT:+s}://127.0.0.1:${CATSTORE_PORT}/readyz"
 
-# A node that listens beyond loopback does not start without CATSTORE_TOKEN_FILE or --insecure.
+# A node that listens beyond loopback needs CATSTORE_TOKEN_FILE, and TLS or CATSTORE_PLAINTEXT. The default command, a
+# server without peers, needs only the token.
 ENTRYPOINT ["catstore"]
-CMD ["server"]
+CMD ["server", "--plaintext-if-alone"]

@@ -31,6 +31,8 @@ x-server: &server
   command: server --peers alpha,beta,gamma
   environment:
     CATSTORE_TOKEN_FILE: /etc/catstore/token
+    # The traffic stays on this machine.
+    CATSTORE_PLAINTEXT: "true"
     CATSTORE_SHARED_ADDRESS: catstore
     CATSTORE_AWAIT_RESTORE: ${CATSTORE_AWAIT_RESTORE:-}
     # These ports are not published, because they send clients to names that only other containers can resolve.
@@ -82,6 +84,26 @@ services:
     ports: ["127.0.0.1:3002:3000"]
     volumes: ["token:/etc/catstore:ro", "scratch:/tmp", "gamma:/var/lib/catstore"]
 
+  # Opens the first cluster, and records its ID beside the token. If the servers lose their volumes, the empty cluster that they
+  # create then has another ID, and stays closed.
+  init:
+    <<: *container
+    entrypoint:
+      - sh
+      - -ec
+      - |
+        test "$$CATSTORE_AWAIT_RESTORE" != true || catstore status --wait
+        test -s /etc/catstore/cluster-id || { catstore init --dry-run >/etc/catstore/cluster-id; sync -f /etc/catstore; }
+        catstore init --cluster-id "$$(cat /etc/catstore/cluster-id)"
+    environment:
+      CATSTORE_MASTER: alpha,beta,gamma
+      CATSTORE_TOKEN_FILE: /etc/catstore/token
+      CATSTORE_AWAIT_RESTORE: ${CATSTORE_AWAIT_RESTORE:-}
+    depends_on: [alpha, beta, gamma]
+    healthcheck:
+      disable: true
+    volumes: ["token:/etc/catstore"]
+
   # Creates the database, or updates it, at every `docker compose up`.
   databases:
     <<: *container
@@ -89,7 +111,9 @@ services:
     environment:
       CATSTORE_MASTER: alpha,beta,gamma
       CATSTORE_TOKEN_FILE: /etc/catstore/token
-    depends_on: [alpha, beta, gamma]
+    depends_on:
+      init:
+        condition: service_completed_successfully
     healthcheck:
       disable: true
     volumes: ["token:/etc/catstore:ro", "shop:/run/catstore:ro"]

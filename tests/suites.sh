@@ -101,10 +101,11 @@ suite dist root 'Run `make dist`, start its archives in a minimal Debian root, a
 suite bench anyone 'Check that the benchmarks run' '
     use_binary
     scripts/bench --quick'
-suite production root 'Follow docs/production.md under systemd (needs micromamba)' '
+suite production root 'Upgrade the released package, and follow docs/production.md, under systemd (needs micromamba)' '
     use_binary
     scripts/setup production
     scripts/test-clients install-node
+    python3 -m tests.machines.package_upgrade
     python3 -m tests.machines.production'
 suite fuzz anyone 'Run each fuzz target, or those in TARGETS, for FUZZ_SECONDS=600; SANITIZE=address adds a sanitizer' '
     scripts/fuzz "${FUZZ_SECONDS:-600}" ${TARGETS:-}'

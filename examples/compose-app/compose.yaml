@@ -15,6 +15,8 @@ x-catstore: &catstore
   environment:
     CATSTORE_MASTER: catstore
     CATSTORE_TOKEN_FILE: /etc/catstore/token
+    # The traffic stays on this machine.
+    CATSTORE_PLAINTEXT: "true"
     CATSTORE_AWAIT_RESTORE: ${CATSTORE_AWAIT_RESTORE:-}
 
 services:

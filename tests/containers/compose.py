@@ -3,16 +3,14 @@
 Usage (as root): python3 -m tests.containers.compose
 """
 
-import contextlib
 import json
 import os
 import re
 import shutil
-import threading
-import time
 import urllib.request
 
-from tests.harness import Process, Redis, ReplyError, run, wait_until
+from tests.harness import ROOT, Process, Redis, run, wait_until
+from tests.harness.writer import Writer, log_in
 
 from . import images
 from .page import Page
@@ -32,12 +30,6 @@ def start_docker(directory):
     assert engine.is_running(), engine.output()
     for archive in images.ARCHIVES.values():
         run("docker", "load", "--input", archive)
-
-
-def log_in(url, port=3000):
-    redis = Redis(port)
-    redis("AUTH", re.search(r"catdb_\w+", url)[0])
-    return redis
 
 
 def shop(path, method="GET"):
@@ -79,39 +71,49 @@ def application(page):
     page.shell("cd ../..")
 
 
-class Writer(threading.Thread):
-    """Adds numbers to a set through whichever server answers."""
+def published_ports():
+    return [(port, "127.0.0.1") for port in [3000, 3001, 3002]]
 
-    def __init__(self, url):
-        super().__init__(daemon=True)
-        self.url, self.times, self.is_stopping = url, [], False
-        self.start()
 
-    def run(self):
-        while not self.is_stopping:
-            for port in [3000, 3001, 3002]:
-                with contextlib.suppress(OSError, ReplyError):
-                    redis = log_in(self.url, port)
-                    while not self.is_stopping:
-                        redis("SADD", "numbers", len(self.times))
-                        self.times.append(time.monotonic())
-                        time.sleep(0.02)
-            time.sleep(0.05)
+def shop_url(page):
+    return run("docker", "compose", "run", "--rm", "--no-deps", "--entrypoint=cat", "databases", "/run/catstore/url", cwd=page.directory)
 
-    @contextlib.contextmanager
-    def measuring(self, name, limit):
-        first = len(self.times) - 1
-        yield
-        last = len(self.times)
-        wait_until("writes succeed", lambda: len(self.times) > last)
-        pause = max(later - earlier for earlier, later in zip(self.times[first:], self.times[first + 1 :]))
-        print(f"{name}: the longest pause is {pause:.1f} s")
-        assert pause < limit
+
+def upgrade_from_the_release(page):
+    """Follows the changelog, after first skipping its step. Then all three servers lose their volumes."""
+
+    def replace(image, *services):
+        page.shell(f"docker tag catstore:{image} catstore:latest")
+        for service in services:
+            page.shell(f"docker compose up --detach --wait --no-deps {service}")
+
+    page.shell(f"docker tag catstore:latest catstore:new && cp {images.release()}/compose.yaml .")
+    replace("released")
+    page.shell("docker compose up --detach --wait")
+    writer = Writer(shop_url(page), published_ports)
+    with writer.measuring("an upgrade from the release, with a rollback", 15):
+        replace("new")
+        page.shell("docker compose up --detach --wait --no-deps alpha", succeeds=False)
+        assert "CATSTORE_PLAINTEXT" in page.shell("docker compose logs alpha")
+        page.shell(f"cp {ROOT}/compose.yaml .")
+        replace("new", "backup", "alpha", "beta")
+        replace("released", "beta", "alpha")
+        replace("new", "alpha", "beta", "gamma")
+        page.shell("docker compose up --detach --wait")
+    writer.stop()
+    assert not writer.errors, writer.errors
+    writer.check_stored()
+
+    page.shell("docker compose down && docker volume rm catstore_{alpha,beta,gamma}")
+    page.shell("docker compose up --detach --wait", succeeds=False)
+    assert "stays closed" in page.shell("docker compose logs init")
+    writer.check_refused()
+    page.shell("docker compose down --volumes")
 
 
 def three_servers(page):
     page.type("Three servers in Compose", 2)
-    url = run("docker", "compose", "run", "--rm", "--no-deps", "--entrypoint=cat", "databases", "/run/catstore/url", cwd=page.directory)
+    url = shop_url(page)
     old = Process(["redis-server", "--protected-mode", "no", "--save", ""], page.directory / "redis.log", cwd=page.directory)
     wait_until("Redis runs", lambda: Redis(6379)("SET", "imported", "yes"))
     page.replacements["//old:"] = f"//{BRIDGE}:"
@@ -119,8 +121,7 @@ def three_servers(page):
     old.kill()
     assert log_in(url)("GET", "imported") == b"yes"
 
-    writer = Writer(url)
-    wait_until("writes succeed", lambda: writer.times)
+    writer = Writer(url, published_ports)
     run("docker", "tag", "catstore:latest", "catstore:previous")
     with writer.measuring("a rolling upgrade", 15):
         run("docker", "tag", "catstore:next", "catstore:latest")
@@ -133,12 +134,11 @@ def three_servers(page):
         page.shell("docker compose kill gamma")
         wait_until("gamma is down", lambda: "docker compose up" in run("docker", "exec", "catstore-alpha-1", "catstore", "status"))
         page.type("A lost volume in Compose")
-    writer.is_stopping = True
-    writer.join()
+    writer.stop()
 
     def check_data():
         page.shell("docker compose exec alpha catstore status --wait")
-        assert len(writer.times) <= log_in(url, 3002)("SCARD", "numbers") <= len(writer.times) + 1
+        writer.check_stored()
 
     check_data()
     page.shell("docker compose kill beta gamma && docker compose rm --force beta gamma && docker volume rm catstore_{beta,gamma}")
@@ -158,6 +158,7 @@ def main():
     try:
         one_container(page)
         application(page)
+        upgrade_from_the_release(page)
         three_servers(page)
     except BaseException:
         os.system("docker ps --all; for name in $(docker ps --all --format {{.Names}}); do echo --- $name; docker logs --tail 15 $name; done")

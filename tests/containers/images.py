@@ -12,8 +12,14 @@ from tests.harness import BINARY, ROOT, run
 
 DIRECTORY = ROOT / "target/containers"
 BUILDAH = ["unshare", "--mount", "buildah", "--root", DIRECTORY / "storage"]
-# The tag `next` is the same program in another image.
-ARCHIVES = {name: DIRECTORY / f"{name.replace(':', '-')}.tar" for name in ["catstore:latest", "catstore:next", "shop:latest", "pause:latest"]}
+# The tag `next` is the same program in another image, and `released` is the last release.
+NAMES = ["catstore:latest", "catstore:next", "catstore:released", "shop:latest", "pause:latest"]
+ARCHIVES = {name: DIRECTORY / f"{name.replace(':', '-')}.tar" for name in NAMES}
+
+
+def release():
+    """Returns the directory with the sources and the binary of the last release."""
+    return Path(run(ROOT / "scripts/build-release", timeout=3600).strip())
 
 
 def build(name, context, *options):
@@ -40,9 +46,10 @@ def build_all():
         build_base("base-debian", "ca-certificates", stage)
         build_base("base-node", "nodejs", stage)
 
-        run("install", "-D", "--strip", BINARY, stage / "out/catstore")
         run("install", "-D", "-m644", ROOT / "LICENSE", stage / "out/doc/LICENSE")
-        build("catstore:latest", ROOT, f"--build-context=builder={stage}", "--build-arg=RUNTIME_IMAGE=base-debian")
+        for name, sources, binary in [("catstore:released", release(), release() / "catstore"), ("catstore:latest", ROOT, BINARY)]:
+            run("install", "-D", "--strip", binary, stage / "out/catstore")
+            build(name, sources, f"--build-context=builder={stage}", "--build-arg=RUNTIME_IMAGE=base-debian")
         (stage / "Dockerfile").write_text("FROM catstore:latest\nLABEL release=next\n")
         build("catstore:next", stage)
 

@@ -15,8 +15,9 @@ import time
 import urllib.request
 
 from tests.harness import ROOT, Process, Redis, run, wait_until
+from tests.harness.writer import Writer
 
-from . import cluster
+from . import cluster, images
 from .cluster import get, is_ready, kubectl
 from .page import Page
 from .sandbox import BRIDGE, isolate
@@ -172,6 +173,35 @@ def check_templates(page):
         assert reason in page.shell(f"helm template catstore {CHART} --set '{setting}'", succeeds=False)
 
 
+def server_addresses():
+    with contextlib.suppress(OSError):
+        return [(3000, pod["status"]["podIP"]) for pod in get("pods", SERVERS)["items"] if "podIP" in pod["status"]]
+    return []
+
+
+def upgrade_from_the_release(page):
+    """Follows the changelog for a release without TLS, after first skipping its step. Then all three servers lose their volumes."""
+    values = "--set antiAffinity=preferred,resources.requests.cpu=50m,resources.requests.memory=256Mi,databases.shop.maxSize=1GiB"
+    page.shell(f"helm install catstore {images.release()}/{CHART} --wait {values},image.tag=released")
+    writer = Writer(secret("catstore-shop", "url"), server_addresses)
+    with writer.measuring("an upgrade from the release, with a rollback", MAX_PAUSE):
+        for upgrade in [f"{UPGRADE} --set image.tag=latest", f"helm upgrade catstore {CHART} {values},image.tag=latest"]:
+            assert "plaintext=true" in page.shell(upgrade, succeeds=False)
+        page.shell(f"{UPGRADE} --set image.tag=latest,plaintext=true,updatePartition=1")
+        page.shell("helm rollback catstore 1 --wait && kubectl rollout status statefulset/catstore-default")
+        page.shell(f"{UPGRADE} --set image.tag=latest,plaintext=true")
+        wait_until_healthy(3)
+    writer.stop()
+    assert not writer.errors, writer.errors
+    writer.check_stored()
+
+    page.shell("kubectl scale statefulset catstore-default --replicas 0 && kubectl delete pvc --all")
+    page.shell("kubectl scale statefulset catstore-default --replicas 3 && kubectl rollout restart deploy/catstore-databases")
+    wait_until("the new cluster is refused", lambda: "stays closed" in kubectl("logs", "deploy/catstore-databases"))
+    writer.check_refused()
+    page.shell("helm uninstall catstore --wait --cascade foreground && kubectl delete pvc,secret --all && kubectl delete configmap catstore-installed")
+
+
 def install(page):
     page.type("Kubernetes", 1)
     page.shell("echo 'resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 1Gi}}' >>values.yaml")
@@ -238,7 +268,8 @@ def refuse_changes(page, customers):
     kubectl("create", "secret", "generic", "catstore-foreign", "--from-literal=password=secret")
     with customers.measuring("changes are refused, or made with their steps"):
         for setting, advice in [
-            ("tls.enabled=false", "uninstall catstore"),
+            ("tls.enabled=false", "plaintext=true"),
+            ("plaintext=true", "uninstall catstore"),
             ("groups[0].name=new,groups[1].name=default", "first entry"),
             ("groups[0].replicas=1", "--accept-fewer-copies"),
             ("databases.shop.tokens={first}", "lock its application out"),
@@ -328,6 +359,7 @@ def main():
     page = Page("Kubernetes", None, site.directory)
     try:
         check_templates(page)
+        upgrade_from_the_release(page)
         install(page)
         customers = Customers()
         turn_off_the_leader(customers, nodes)

@@ -31,9 +31,12 @@ proxy:
     requests: {cpu: 50m, memory: 64Mi}
     limits: {memory: 512Mi}
 
+# Runs without TLS. Whoever sees the traffic between the pods then has the tokens and the values.
+plaintext: false
+
 tls:
-  # Creates a CA, and issues a new certificate at every upgrade.
-  enabled: false
+  # Creates a CA, and a certificate that lasts as long. To turn it off, set `plaintext`.
+  enabled: true
   # Further names for that certificate, such as that of a load balancer.
   extraNames: []
   # Instead, a Secret with the keys tls.crt, tls.key and ca.crt. The certificate must cover *.RELEASE-peers.NAMESPACE.svc and,
@@ -73,7 +76,7 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
-# Set this to the ID in `catstore status` once the cluster exists. Pods without their volumes then never create another.
+# With the ID in `catstore status`, pods without their volumes wait, instead of creating a cluster that stays closed.
 clusterId: ""
 # The ID of the cluster whose volume snapshots this release starts from.
 fromCluster: ""

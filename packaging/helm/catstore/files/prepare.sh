@@ -4,13 +4,8 @@
 #
 # templates/prepare.yaml sets the variables. REPLICAS has words such as default:3, and DATABASES such as shop:SECRET:PORT:first,second.
 # UNCONFIRMED has a line of arguments for each `catstore database apply` that must not ask.
-# shellcheck disable=SC2153,SC2094
+# shellcheck disable=SC2153,SC2094,SC2154
 set -euf
-umask 077
-cd /tmp
-account=/var/run/secrets/kubernetes.io/serviceaccount
-secrets="api/v1/namespaces/$NAMESPACE/secrets"
-echo "Authorization: Bearer $(cat $account/token)" >authorization
 
 # Helm shows the log as one quoted string, so a message has neither line breaks nor double quotes.
 refuse() {
@@ -18,23 +13,6 @@ refuse() {
         "\`helm -n $NAMESPACE history $RELEASE\` calls deployed.)" >&2
     exit 1
 }
-
-# request STATUS OTHER_STATUS PATH [OPTION...]: calls Kubernetes, and puts its answer into the file `reply`. Returns true for
-# STATUS and false for OTHER_STATUS, and exits otherwise.
-request() {
-    expected="$1" other="$2" url="https://kubernetes.default.svc:$KUBERNETES_SERVICE_PORT/$3"
-    shift 3
-    status=$(curl -sS --retry 5 --retry-connrefused --cacert $account/ca.crt -H @authorization -o reply -w '%{http_code}' "$@" "$url") || exit
-    case "$status" in
-    "$expected") return 0 ;;
-    "$other") return 1 ;;
-    esac
-    echo "Kubernetes answered $status to $url" >&2
-    exit 1
-}
-
-# Prints every string with this key in `reply`, which has one on each line.
-field() { sed -n "s|^ *\"$1\": \"\(.*\)\",*\$|\1|p" reply; }
 
 # Prints the files in the directory $1 as the data of a Secret.
 encode() {
@@ -83,8 +61,12 @@ check_volumes() {
 }
 
 check_credentials() {
+    case "$installed_credentials" in
+    *"no TLS") advice=" To go on without TLS, set plaintext=true." ;;
+    *) advice="" ;;
+    esac
     [ "$is_running" = false ] || [ "$installed_credentials" = "$CREDENTIALS" ] ||
-        refuse "The servers have $installed_credentials. They could not reach one with $CREDENTIALS, so all must stop for this" \
+        refuse "The servers have $installed_credentials.$advice They could not reach one with $CREDENTIALS, so all must stop for this" \
             "change. Run \`helm -n $NAMESPACE uninstall $RELEASE --wait --cascade foreground\`, which keeps the volumes and the Secrets. Then install the release" \
             "again with the new values, and restart the applications."
 }
@@ -151,13 +133,21 @@ create_token_file() {
     write_secret "$NAME-tokens" tokens
 }
 
+# open.sh records the ID of the cluster in this Secret. No database can have its name.
+create_cluster_record() {
+    if read_secret "$NAME.cluster" cluster; then return; fi
+    mkdir "$NAME.cluster"
+    write_secret "$NAME.cluster" cluster
+}
+
 issue_certificate() {
     mkdir "$NAME-ca" "$NAME-tls"
     if read_secret "$NAME-ca" tls; then
         field catstore-ca.pem | base64 -d >catstore-ca.pem
         field catstore-ca.key | base64 -d >catstore-ca.key
     fi
-    catstore token tls "$NAME" --san "*.$DOMAIN,$CERTIFICATE_NAMES" >/dev/null
+    # Nothing renews it in a release that nobody upgrades.
+    catstore token tls "$NAME" --days 7300 --san "*.$DOMAIN,$CERTIFICATE_NAMES" >/dev/null
     cp catstore-ca.pem catstore-ca.key "$NAME-ca"
     write_secret "$NAME-ca" tls
     cp catstore-ca.pem "$NAME-tls/ca.crt"
@@ -215,6 +205,7 @@ for pod in $leaving; do
         exit 1
     }
 done
+create_cluster_record
 [ "$CREATES_TOKENS" = false ] || create_token_file
 [ -z "${CERTIFICATE_NAMES:-}" ] || issue_certificate
 for_each_database write_database

@@ -28,7 +28,14 @@
 
 {{/* Empty without TLS. */}}
 {{- define "catstore.tlsSecret" -}}
-{{ .Values.tls.existingSecret | default (ternary (printf "%s-tls" (include "catstore.name" .)) "" .Values.tls.enabled) }}
+{{- if .Values.tls.existingSecret -}}
+{{ .Values.tls.existingSecret }}
+{{- else if .Values.plaintext -}}
+{{- else if .Values.tls.enabled -}}
+{{ include "catstore.name" . }}-tls
+{{- else -}}
+{{- fail "without TLS, tokens and values cross the network in clear; to accept that, as a release that has no TLS must for an upgrade, set plaintext=true" -}}
+{{- end -}}
 {{- end -}}
 
 {{/* The groups as a JSON array, with their defaults. `--set groups[0].replicas=5` replaces the whole list. */}}
@@ -158,7 +165,7 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- define "catstore.pod" -}}
 {{- $values := (first .).Values -}}
 {{- $component := last . -}}
-automountServiceAccountToken: {{ eq $component "prepare" }}
+automountServiceAccountToken: {{ has $component (list "prepare" "databases") }}
 # A Service named catstore would otherwise set CATSTORE_PORT.
 enableServiceLinks: false
 imagePullSecrets: {{ toJson $values.imagePullSecrets }}

@@ -13,8 +13,8 @@ annotations:
 
 {{- $name := include "catstore.name" . }}
 {{- $prepare := list . "prepare" }}
-{{- $issues := and .Values.tls.enabled (not .Values.tls.existingSecret) }}
-{{- $secrets := list (printf "%s-ca" $name) (printf "%s-tls" $name) (printf "%s-tokens" $name) }}
+{{- $issues := and (include "catstore.tlsSecret" .) (not .Values.tls.existingSecret) }}
+{{- $secrets := list (printf "%s-ca" $name) (printf "%s-tls" $name) (printf "%s-tokens" $name) (printf "%s.cluster" $name) }}
 {{- $databases := list }}
 {{- $unconfirmed := list }}
 {{- range $database := include "catstore.databases" . | fromJsonArray }}
@@ -53,10 +53,8 @@ rules:
   - {apiGroups: [apps], resources: [statefulsets], verbs: [list]}
   - {apiGroups: [""], resources: [pods, persistentvolumeclaims], verbs: [list]}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [{{ $name }}-installed], verbs: [get]}
-  {{- if or $issues $databases (not .Values.tokens.existingSecret) }}
   - {apiGroups: [""], resources: [secrets], verbs: [create]}
   - {apiGroups: [""], resources: [secrets], resourceNames: {{ toJson $secrets }}, verbs: [get, patch]}
-  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -85,6 +83,7 @@ spec:
             - sh
             - -c
             - |
+              {{- .Files.Get "files/kubernetes.sh" | nindent 14 }}
               {{- .Files.Get "files/prepare.sh" | nindent 14 }}
           env:
             - {name: RELEASE, value: {{ quote .Release.Name }}}

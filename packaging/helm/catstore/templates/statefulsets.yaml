@@ -94,6 +94,8 @@ spec:
             {{- if $tls }}
             - {name: CATSTORE_TLS_CERT, value: /etc/catstore/tls/tls.crt}
             - {name: CATSTORE_TLS_KEY, value: /etc/catstore/tls/tls.key}
+            {{- else }}
+            - {name: CATSTORE_PLAINTEXT, value: "true"}
             {{- end }}
             {{- range $.Values.extraEnv }}
             - {{ toJson . }}
