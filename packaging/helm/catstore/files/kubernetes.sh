@@ -2,7 +2,7 @@
 # Calls the API of Kubernetes. The templates put this file before prepare.sh and open.sh.
 # shellcheck disable=SC2034,SC2153
 umask 077
-cd /tmp
+cd /tmp || exit
 account=/var/run/secrets/kubernetes.io/serviceaccount
 secrets="api/v1/namespaces/$NAMESPACE/secrets"
 echo "Authorization: Bearer $(cat $account/token)" >authorization

@@ -66,7 +66,7 @@ spec:
               }
               applied=
               while true; do
-                  tokens=$(cat /dev/null{{ if $databases }} /etc/catstore/databases/*/tokens{{ end }} | sha256sum)
+                  tokens=$(sha256sum /dev/null{{ if $databases }} /etc/catstore/databases/*/tokens{{ end }})
                   if [ "$tokens" != "$applied" ]; then
                       has_failed=false
                       {{- range $database := $databases }}
