@@ -253,7 +253,7 @@ fn format_item(item: &Item) -> String {
 }
 
 /// Returns the file to replace for `path`, or `None` if `path` must be appended to instead.
-fn replaceable_target(path: &Path) -> Result<Option<PathBuf>> {
+pub fn replaceable_target(path: &Path) -> Result<Option<PathBuf>> {
     // These paths refer to open file descriptors, which the shell may have opened in append mode.
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|root| path.starts_with(root));
     if is_descriptor || std::fs::metadata(path).is_ok_and(|existing| !existing.is_file()) {

@@ -191,7 +191,7 @@ struct Keys<'a> {
 
 impl Keys<'_> {
     fn save(&self, format: impl Format, path: Option<&Path>) -> Result<()> {
-        let Some(path) = path.filter(|path| *path != "-") else {
+        let Some(path) = path.filter(|path| *path != "-" && *path != "/dev/stdout") else {
             if output::is_terminal() {
                 return Err(Error::new(ErrorCode::Usage, "refusing to write an archive to a terminal")
                     .hint("specify a file, or redirect the output"));
@@ -201,12 +201,8 @@ impl Keys<'_> {
             return self.write(format, stdout.into(), false, "standard output").map(drop);
         };
         let name = path.display().to_string();
-        let target = std::path::absolute(path);
-        let target = target.and_then(|target| match std::fs::metadata(&target) {
-            Ok(existing) if !existing.is_file() => Err(io::Error::other("not a regular file")),
-            _ => Ok(target),
-        });
-        let target = target.map_err(write_error(&name))?;
+        let target = get::replaceable_target(path)?;
+        let target = target.ok_or_else(|| write_error(&name)(io::Error::other("not a regular file")))?;
         let (file, temp_path) = get::create_sibling_temp_file(&target, 0o600).map_err(write_error(&name))?;
         signals::remove_on_signal(&temp_path)?;
         let file = self.write(format, file, true, &name)?;

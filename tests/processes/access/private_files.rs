@@ -41,6 +41,17 @@ fn archives_and_exports_are_private_even_if_a_shell_creates_them() {
 }
 
 #[test]
+fn backup_replaces_the_target_of_a_link_and_not_the_link() {
+    let cluster = Cluster::start();
+    let [link, target] = ["cwd/latest.tar", "cwd/monday.tar"].map(|name| cluster.env.path(name));
+    fs::write(&target, "old").unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    cluster.run(&["backup", "latest.tar"]).assert_exit(0);
+    assert!(link.is_symlink() && is_private(&target));
+    cluster.run(&["restore", "monday.tar", "--dry-run"]).assert_exit(0);
+}
+
+#[test]
 #[ignore = "make test-all"]
 fn put_file_gives_another_user_only_public_files() {
     if !rustix::process::geteuid().is_root() || !has_program("curl") {
