@@ -28,6 +28,7 @@ const BACKUP_WARNING: &str = "if you have a continuous backup, stop the group's 
 
 /// Arguments of `catstore clear`.
 #[derive(Debug, clap::Args)]
+#[command(override_usage = "catstore clear <IDX | --db DATABASE | --all> [OPTIONS]")]
 pub struct ClearArgs {
     /// Group to clear, identified by the index of the worker that created it
     #[arg(value_name = "IDX", required_unless_present_any = ["all", "db"], conflicts_with_all = ["all", "db"])]

@@ -197,8 +197,10 @@ impl NodeOptions {
     /// Returns [`ErrorCode::Usage`] if other machines could connect without a token, or read the traffic.
     pub fn check(&self) -> Result<()> {
         let refuse = |problem: &str, hint: &str| {
-            let detail =
-                format!("--host {} accepts connections from other machines, but {problem}", self.host);
+            let detail = format!(
+                "this node listens on {}, where other machines can connect, but {problem}",
+                self.host
+            );
             Err(Error::new(ErrorCode::Usage, detail).hint(hint))
         };
         if self.insecure || is_loopback(&self.host) {
