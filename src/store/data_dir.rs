@@ -88,7 +88,6 @@ impl DataDir {
             });
         }
         let locks = fs_util::lock_dir(&path)?;
-        fs_util::make_private(&path);
         let identity = match identity::read(&path)? {
             Some(identity) if identity.role != role => {
                 let path = path.display();
@@ -105,6 +104,7 @@ impl DataDir {
                 identity
             }
         };
+        fs_util::make_private(&path);
         Ok(DataDir { path, identity, locks, start_counted: false })
     }
 

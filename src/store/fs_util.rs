@@ -248,6 +248,7 @@ pub fn make_private(dir: &Path) {
     for path in entries.chain([dir.to_owned()]) {
         if let Ok(mode) = fs::metadata(&path).map(|metadata| metadata.permissions().mode())
             && mode & 0o077 != 0
+            && (path == dir || !path.is_symlink())
         {
             // This fails only for what another user owns, which holds nothing of ours.
             let _ = fs::set_permissions(&path, Permissions::from_mode(mode & !0o077));

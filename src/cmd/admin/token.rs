@@ -8,7 +8,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::node::tokens::{NAME_FIELD, new_token, parse_name};
 use std::fs::{self, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 pub(super) const SECRET_MODE: u32 = 0o600;
@@ -178,7 +178,8 @@ fn parse_shared_name(name: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Writes or appends `lines` to a file and syncs it. An existing file keeps its owner and mode.
+/// Writes or appends `lines` to a file and syncs it. An existing file keeps its owner and its group, but a secret
+/// that every user could read becomes private.
 pub(super) fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
     let lacks_newline = should_append && fs::read(path).is_ok_and(|text| !text.ends_with(b"\n"));
     let lines = if lacks_newline { &format!("\n{lines}") } else { lines };
@@ -190,6 +191,10 @@ pub(super) fn write_file(path: &Path, lines: &str, mode: u32, should_append: boo
         .mode(mode)
         .open(path);
     let written = file.and_then(|mut file| {
+        let current = file.metadata()?.permissions().mode();
+        if mode == SECRET_MODE && current & 0o007 != 0 {
+            file.set_permissions(fs::Permissions::from_mode(current & 0o700))?;
+        }
         file.write_all(lines.as_bytes())?;
         // Truncating first would lose the CA's key if the disk is full.
         if !should_append {

@@ -214,6 +214,10 @@ impl Keys<'_> {
 
     fn write(&self, format: impl Format, file: File, can_truncate: bool, name: &str) -> Result<File> {
         let client = &self.client.connect_patiently()?;
+        if client.cached_view().awaits_restore {
+            let detail = "the cluster has not been opened, so its backup would not have your data";
+            return Err(Error::new(ErrorCode::Starting, detail).hint(crate::node::OPENING_HINT));
+        }
         lower_thread_priority();
         let backup = Backup {
             client,

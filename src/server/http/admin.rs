@@ -44,6 +44,7 @@ pub async fn execute(mut call: Call<'_>, operation: AdminOperation) -> Result<Ht
         AdminOperation::Rebalance => AdminRequest::Rebalance(read_json(&mut call).await?),
         AdminOperation::Drain => AdminRequest::Drain(read_json(&mut call).await?),
         AdminOperation::BeginBackup => {
+            call.node.check_opened()?;
             AdminRequest::BeginBackup { group: call.query.required("group")?, is_for_client: false }
         }
         AdminOperation::ReadBackup => {

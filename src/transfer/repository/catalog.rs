@@ -7,7 +7,7 @@
 
 use super::format::{self, Base, Segment, TimelineId};
 use super::objects::{Objects, damaged};
-use super::revocations::is_revoked;
+use super::revocations::{as_restored, is_revoked};
 use super::settings::{self, Record};
 use crate::api::SlotSet;
 use crate::cluster::topology::{DatabaseToken, SavedDatabases};
@@ -173,9 +173,10 @@ impl Catalog {
             return Ok(revoked);
         };
         for records in self.all_records.values() {
+            let records: Vec<Record> = records.iter().copied().collect();
             let mut history = Vec::new();
-            let since = records.iter().skip_while(|record| record.time < base.time);
-            for record in since.take_while(|_| !saved.tokens.is_empty()) {
+            let since = &records[settings::position_at(&records, base.time)..];
+            for record in since.iter().take_while(|_| !saved.tokens.is_empty()) {
                 match record.read(objects) {
                     Err(error) if error.code() == ErrorCode::Corrupt => {
                         report(&format!(
@@ -185,6 +186,9 @@ impl Catalog {
                     }
                     read => history.push(read?),
                 }
+            }
+            if let Some(first) = history.first().take_if(|_| since[0].time > base.time) {
+                history.insert(0, as_restored(first, saved));
             }
             revoked.extend(saved.tokens.extract_if(.., |token| is_revoked(token, &history)));
         }

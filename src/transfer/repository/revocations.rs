@@ -17,6 +17,15 @@ pub(super) fn is_revoked(token: &DatabaseToken, history: &[SavedDatabases]) -> b
     })
 }
 
+/// Returns the settings that a later cluster, whose first record is `first`, had if it was restored from `source`. Its
+/// operator may have revoked a token before starting its archiver.
+pub(super) fn as_restored(first: &SavedDatabases, source: &SavedDatabases) -> SavedDatabases {
+    let has_database =
+        |token: &&DatabaseToken| first.of(token.database).name == source.of(token.database).name;
+    let tokens = source.tokens.iter().filter(has_database).cloned().collect();
+    SavedDatabases { tokens, ..first.clone() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,12 +19,26 @@ fn is_private(path: &Path) -> bool {
 #[test]
 fn existing_data_directory_becomes_private() {
     let env = TestEnv::new();
-    let spec = env.node_spec("master", free_port(), &[]);
-    fs::create_dir(&spec.data).unwrap();
-    set_mode(&spec.data, 0o755);
-    let _master = spec.spawn();
-    let public: Vec<_> = list_files(&spec.data).into_iter().filter(|path| !is_private(path)).collect();
-    assert!(is_private(&spec.data) && public.is_empty(), "{public:?}");
+    for role in ["master", "server"] {
+        let spec = env.node_spec(role, free_port(), &[]);
+        fs::create_dir(&spec.data).unwrap();
+        set_mode(&spec.data, 0o755);
+        let _node = spec.spawn();
+        let public: Vec<_> = list_files(&spec.data).into_iter().filter(|path| !is_private(path)).collect();
+        // The directory of a server only holds those of its roles, and may hold other things.
+        let own = if role == "server" { spec.data.join("worker") } else { spec.data.clone() };
+        assert!(is_private(&own) && public.is_empty(), "{role}: {public:?}");
+    }
+}
+
+#[test]
+fn token_is_not_added_to_a_file_that_everybody_can_read() {
+    let env = TestEnv::new();
+    let file = env.path("cwd/catstore-token");
+    env.run(&["token"]).assert_exit(0);
+    set_mode(&file, 0o644);
+    env.run(&["token", "--role", "admin"]).assert_exit(0);
+    assert!(is_private(&file));
 }
 
 #[test]

@@ -30,6 +30,9 @@ fn unknown_credentials_are_refused_once_a_database_has_a_token() {
         replies[0].assert_error("WRONGPASS");
         replies[1].assert_error("NOAUTH");
     }
+    for login in ["AUTH default two halves", "HELLO 2 AUTH token", "HELLO 4 AUTH default token"] {
+        connect(server).pipeline(&[login, "SET astray 1"])[1].assert_error("NOAUTH");
+    }
     wait_until("the earlier login ends", || {
         (early.query("SET early 1").ok() != Some(Value::ok())).then_some(())
     });

@@ -59,6 +59,10 @@ fn servers_that_lose_their_volumes_serve_no_empty_store() {
     assert!(refusal.contains("stays closed") && refusal.contains("catstore restore"), "{refusal}");
     deployment.get("order").assert_error("LOADING");
     deployment.run(&["status", "--check"]).assert_exit(3);
+    // A scheduled job must not replace the good archive.
+    for command in ["backup", "export"] {
+        deployment.run(&[command, "keys.tar"]).assert_exit(3);
+    }
 
     deployment.run(&["restore", "keys.tar"]).assert_exit(0);
     assert_ne!(deployment.run(&["init", "--cluster-id", id.trim()]).assert_exit(0).text(), id);

@@ -107,6 +107,14 @@ fn client_name(name: &[u8]) -> Result<Arc<str>, CommandError> {
 
 /// `HELLO [VERSION [AUTH USER PASSWORD] [SETNAME NAME]]`.
 fn hello(session: &mut Session, args: &Args<'_>) -> CommandResult {
+    greet(session, args).inspect_err(|_| {
+        if args.rest(1).iter().any(|word| word.eq_ignore_ascii_case(b"auth")) {
+            end_default_rights(session, args);
+        }
+    })
+}
+
+fn greet(session: &mut Session, args: &Args<'_>) -> CommandResult {
     args.check_count()?;
     let resp3 = match args.get(1) {
         b"" => session.resp3,
@@ -176,7 +184,7 @@ fn select(session: &mut Session, args: &Args<'_>) -> CommandResult {
 /// `AUTH [username] password`. The password is a token, and the username is ignored. A client that needs no token
 /// must be the default user.
 fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    match args.len() {
+    let result = match args.len() {
         2 if !is_checked(session, args.get(1)) => Err(CommandError::new(
             "ERR AUTH <password> called without any password configured for the default user. Are you sure \
              your configuration is correct?",
@@ -184,6 +192,17 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
         2 => log_in(session, DEFAULT_USER.as_bytes(), args.get(1)),
         3 => log_in(session, args.get(1), args.get(2)),
         _ => Err(SYNTAX),
+    };
+    result.inspect_err(|_| end_default_rights(session, args))
+}
+
+/// Follows a login with `args` that has failed for any reason. Clients send commands without waiting for its reply. Those
+/// must not run with more rights than the token would have given, so the session gets one that is never valid.
+fn end_default_rights(session: &mut Session, args: &Args<'_>) {
+    let is_admin_by_default = session.caller.is_some() && session.token.is_empty();
+    if is_admin_by_default && args.rest(1).iter().any(|word| is_checked(session, word)) {
+        session.set_caller(None);
+        session.token = DATABASE_TOKEN_PREFIX.into();
     }
 }
 
@@ -196,19 +215,8 @@ fn log_in(session: &mut Session, user: &[u8], token: &[u8]) -> CommandResult {
     if !is_checked(session, token) && user != DEFAULT_USER.as_bytes() {
         return Err(WRONG_PASSWORD);
     }
-    let is_admin_by_default = session.caller.is_some() && session.token.is_empty();
-    let caller = match auth::login(&session.node, &session.connection, "Redis", token) {
-        Ok(caller) => caller,
-        Err(error) => {
-            // Clients send commands without waiting for this reply. Those must not run with more rights than the token
-            // would have given, so the session gets one that is never valid.
-            if is_admin_by_default {
-                session.set_caller(None);
-                session.token = DATABASE_TOKEN_PREFIX.into();
-            }
-            return Err(login_error(&error));
-        }
-    };
+    let caller = auth::login(&session.node, &session.connection, "Redis", token)
+        .map_err(|error| login_error(&error))?;
     if session.port_database().is_some_and(|database| !caller.databases().contains(database)) {
         session.closing = true;
         let text = "NOPERM the cluster port has only database 0, which this token cannot use; connect to the main port";

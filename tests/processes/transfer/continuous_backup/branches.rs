@@ -296,4 +296,14 @@ fn restore_of_an_earlier_moment_keeps_a_revocation_and_undoes_a_drop() {
     let [shop, blog] = tokens.map(|token| Redis::connect(new.port).unwrap().call(&["AUTH", &token]));
     shop.assert_error("WRONGPASS");
     assert_eq!(blog.text(), "OK");
+
+    // The successor revokes a token before its archiver has started.
+    env.run_at(&new, &["database", "revoke", "blog", "default"]).assert_exit(0);
+    archive(&repository, &new, &[]);
+    let third = env.server(&[]);
+    let said = repository.restore(&["--at", &before, "--master", &third.address()]).assert_exit(0).stderr;
+    assert!(
+        said.contains("token default of database blog was revoked") && !said.contains("enabled"),
+        "{said}"
+    );
 }
