@@ -144,7 +144,7 @@ const BUGS: [(Bug, &str); 60] = [
     (Bug::SuspicionIgnored, "rollbacks"),
     (Bug::ReadWithoutLease, ""),
     (Bug::LeaseTrusted, "reads"),
-    (Bug::MandateBeforeOwnEntry, ""),
+    (Bug::MandateBeforeOwnEntry, "reads"),
     (Bug::LaterTermConfirms, "reads"),
     (Bug::AnswerReused, "reads"),
     (Bug::VoteAfterRestart, "reads"),

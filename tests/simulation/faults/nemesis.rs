@@ -76,13 +76,10 @@ impl World {
                 self.sys.net.isolate(Endpoint::Worker(leader), &all_nodes, until);
             }
             FreezeLeader => {
-                let Some(node) = leader.and_then(|leader| self.workers.0.get_mut(&leader)) else { return };
-                let leader = node.id;
-                let duration = self.sys.between(1500, 5000) * MS;
-                pause(&mut self.sys, node, duration, true);
-                let until = self.sys.now + duration + self.sys.between(0, 1000) * MS;
-                self.sys.net.isolate(Endpoint::Worker(leader), &all_nodes, until);
-                self.sys.after(duration - 50 * MS, move |world| world.start_burst(leader));
+                let Some(leader) = leader else { return };
+                self.start_burst(leader);
+                let delay = self.sys.between(0, 500) * MS;
+                self.sys.after(delay, move |world| world.freeze_leader(group, leader));
             }
             MessageLoss | Delays | Duplicates => {
                 let rate = self.sys.between(20, 300);
@@ -271,6 +268,27 @@ impl World {
         let others = self.workers.member_ids(group).into_iter().filter(|id| !side.contains(id));
         let others: Vec<Endpoint> = others.map(Endpoint::Worker).collect();
         side.iter().for_each(|chosen| self.sys.net.isolate(Endpoint::Worker(*chosen), &others, until));
+    }
+
+    /// Freezes `leader` among writes. The clients turn to its successor, whose first entry may take a while, and return to
+    /// it when it wakes up.
+    fn freeze_leader(&mut self, group: u32, leader: u64) {
+        let Some(node) = self.workers.0.get_mut(&leader).take_if(|_| self.sys.faults_enabled) else { return };
+        let duration = self.sys.between(1500, 5000) * MS;
+        pause(&mut self.sys, node, duration, true);
+        let wakes_at = self.sys.now + duration;
+        let until = wakes_at + self.sys.between(0, 1000) * MS;
+        self.sys.net.isolate(Endpoint::Worker(leader), &self.all_endpoints(), until);
+        self.sys.after(duration - 50 * MS, move |world| world.start_burst(leader));
+
+        let sync_time = self.sys.between(1, 150) * MS;
+        for node in self.workers.0.values_mut().filter(|node| node.group == group) {
+            node.slow_disk = (sync_time, wakes_at);
+        }
+        self.triggers.push(Box::new(move |world| {
+            let successor = world.workers.leader(group).map(|(node, _)| node.id).filter(|id| *id != leader);
+            successor.inspect(|successor| world.start_burst(*successor)).is_some() || world.sys.now > wakes_at
+        }));
     }
 
     /// Cuts all but one follower off from the leader until they start an election. Then kills and immediately
