@@ -107,7 +107,7 @@ def upgrade_from_the_release(page):
     page.shell("docker compose down && docker volume rm catstore_{alpha,beta,gamma}")
     page.shell("docker compose up --detach --wait", succeeds=False)
     assert "stays closed" in page.shell("docker compose logs init")
-    writer.check_refused()
+    assert writer.check_refused()
     page.shell("docker compose down --volumes")
 
 

@@ -198,7 +198,7 @@ def upgrade_from_the_release(page):
     page.shell("kubectl scale statefulset catstore-default --replicas 0 && kubectl delete pvc --all")
     page.shell("kubectl scale statefulset catstore-default --replicas 3 && kubectl rollout restart deploy/catstore-databases")
     wait_until("the new cluster is refused", lambda: "stays closed" in kubectl("logs", "deploy/catstore-databases"))
-    writer.check_refused()
+    assert writer.check_refused()
     page.shell("helm uninstall catstore --wait --cascade foreground && kubectl delete pvc,secret --all && kubectl delete configmap catstore-installed")
 
 

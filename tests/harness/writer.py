@@ -61,7 +61,7 @@ class Writer(threading.Thread):
         assert 0 <= log_in(self.url, port, host)("SCARD", "numbers") - len(self.times) <= 1
 
     def check_refused(self, seconds=10):
-        """Checks that the servers, which have lost their volumes, answer but do not let the application in."""
+        """Checks that the servers, which have lost their volumes, do not let the application in. Returns their replies."""
         refusals, end = set(), time.monotonic() + seconds
         while time.monotonic() < end:
             for port, host in self.addresses():
@@ -75,4 +75,5 @@ class Writer(threading.Thread):
                     raise AssertionError(f"{host}:{port} serves a store with {reply} numbers")
             time.sleep(0.5)
         print("without their volumes, the servers say:", *refusals, sep="\n    ")
-        assert refusals and all(refusal.startswith("LOADING") for refusal in refusals)
+        assert all(refusal.startswith("LOADING") for refusal in refusals)
+        return refusals

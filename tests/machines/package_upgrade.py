@@ -71,7 +71,11 @@ def main():
             host.run("systemctl stop catstore && rm -r /var/lib/catstore/server")
         for host in hosts:
             host.run("systemctl start catstore")
+        # A server that waits for its pinned cluster closes the connections of applications.
         writer.check_refused()
+        said = alpha.run("systemctl is-active catstore && ! catstore status 2>&1")
+        print(said)
+        assert "--await-restore" in said
     print("package upgrade: passed")
 
 

@@ -34,7 +34,7 @@ PAGE = (ROOT / "docs/production.md").read_text().replace("## Get alerts\n", ALER
 # Recommended commands that change nothing, and so can be run at once.
 HARMLESS = r"catstore (status|help|database list|restore list)|journalctl|systemctl status"
 # Messages whose command is for a case that does not arise, or that a later section answers.
-CONDITIONAL = r"if it is interrupted|no continuous backup"
+CONDITIONAL = r"if it is interrupted|if it has had data|no continuous backup"
 
 
 def sections():
