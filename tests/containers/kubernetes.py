@@ -196,8 +196,8 @@ def upgrade_from_the_release(page):
     writer.check_stored()
 
     page.shell("kubectl scale statefulset catstore-default --replicas 0 && kubectl delete pvc --all")
-    page.shell("kubectl scale statefulset catstore-default --replicas 3 && kubectl rollout restart deploy/catstore-databases")
-    wait_until("the new cluster is refused", lambda: "stays closed" in kubectl("logs", "deploy/catstore-databases"))
+    page.shell("kubectl scale statefulset catstore-default --replicas 3 && kubectl rollout restart deploy/catstore-init")
+    wait_until("the new cluster is refused", lambda: "stays closed" in kubectl("logs", "deploy/catstore-init"))
     assert writer.check_refused()
     page.shell("helm uninstall catstore --wait --cascade foreground && kubectl delete pvc,secret --all && kubectl delete configmap catstore-installed")
 

@@ -2,7 +2,7 @@
 # Opens the first cluster of a release, after recording its ID in a Secret that outlives the release. If the servers lose their
 # volumes, the empty cluster that they create then has another ID, and stays closed.
 #
-# templates/databases.yaml sets the variables.
+# templates/init.yaml sets the variables.
 # shellcheck disable=SC2153,SC2154
 set -eu
 [ "$AWAITS_RESTORE" = false ] || catstore status --wait >/dev/null
@@ -15,3 +15,5 @@ if [ -z "$cluster" ]; then
 fi
 # A restore, or an operator, may open the other cluster at any time.
 until catstore init --cluster-id "$cluster"; do sleep 5; done
+touch open
+exec sleep infinity

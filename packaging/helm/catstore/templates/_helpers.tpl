@@ -165,7 +165,7 @@ app.kubernetes.io/managed-by: {{ (first .).Release.Service }}
 {{- define "catstore.pod" -}}
 {{- $values := (first .).Values -}}
 {{- $component := last . -}}
-automountServiceAccountToken: {{ has $component (list "prepare" "databases") }}
+automountServiceAccountToken: {{ has $component (list "prepare" "init") }}
 # A Service named catstore would otherwise set CATSTORE_PORT.
 enableServiceLinks: false
 imagePullSecrets: {{ toJson $values.imagePullSecrets }}

@@ -1,34 +1,10 @@
 {{- /*
-One pod opens the cluster and applies the declared databases when it starts, and applies them again when a file of tokens changes.
-It is ready once that has succeeded. A hook would not notice a new token in an existingSecret, and would deadlock with an
-application in the same release.
+One pod applies the declared databases when it starts, and again when a file of tokens changes. It is ready once that has
+succeeded. A hook would not notice a new token in an existingSecret, and would deadlock with an application in the same release.
 */}}
 {{- $databases := include "catstore.databases" . | fromJsonArray }}
+{{- if $databases }}
 {{- $component := list . "databases" }}
-{{- $name := include "catstore.name" . }}
-apiVersion: v1
-kind: ServiceAccount
-metadata:
-  name: {{ $name }}-databases
-  labels: {{- include "catstore.labels" $component | nindent 4 }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata:
-  name: {{ $name }}-databases
-  labels: {{- include "catstore.labels" $component | nindent 4 }}
-rules:
-  - {apiGroups: [""], resources: [secrets], resourceNames: [{{ $name }}.cluster], verbs: [get, patch]}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata:
-  name: {{ $name }}-databases
-  labels: {{- include "catstore.labels" $component | nindent 4 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-databases}
-subjects:
-  - {kind: ServiceAccount, name: {{ $name }}-databases, namespace: {{ .Release.Namespace }}}
----
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -46,18 +22,14 @@ spec:
       annotations: {{ merge (dict "catstore/databases" (toJson $databases | sha256sum)) .Values.podAnnotations | toJson }}
     spec:
       {{- include "catstore.pod" $component | nindent 6 }}
-      serviceAccountName: {{ $name }}-databases
       terminationGracePeriodSeconds: 1
       containers:
         - name: databases
           {{- include "catstore.container" . | nindent 10 }}
           command:
             - sh
-            - -c
+            - -uc
             - |
-              {{- .Files.Get "files/kubernetes.sh" | nindent 14 }}
-              {{- .Files.Get "files/open.sh" | nindent 14 }}
-              set +e
               # A database that fails does not hold up the others.
               apply() {
                   catstore database apply "$@" && return
@@ -66,7 +38,7 @@ spec:
               }
               applied=
               while true; do
-                  tokens=$(sha256sum /dev/null{{ if $databases }} /etc/catstore/databases/*/tokens{{ end }})
+                  tokens=$(sha256sum /etc/catstore/databases/*/tokens)
                   if [ "$tokens" != "$applied" ]; then
                       has_failed=false
                       {{- range $database := $databases }}
@@ -81,9 +53,6 @@ spec:
                   sleep 5
               done
           env:
-            - {name: NAMESPACE, value: {{ quote .Release.Namespace }}}
-            - {name: RECORD, value: {{ $name }}.cluster}
-            - {name: AWAITS_RESTORE, value: {{ quote .Values.awaitRestore }}}
             - {name: CATSTORE_MASTER, value: {{ include "catstore.peers" . | quote }}}
             {{- include "catstore.adminEnv" . | nindent 12 }}
           readinessProbe:
@@ -104,3 +73,4 @@ spec:
         - name: database-{{ $index }}
           secret: {secretName: {{ .secret }}, defaultMode: 288, items: [{key: tokens, path: tokens}]}
         {{- end }}
+{{- end }}
