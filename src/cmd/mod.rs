@@ -58,7 +58,8 @@ pub enum CliCommand {
     /// Run a complete store, alone or as one server of a cluster
     ///
     /// A server is a master and a worker in one process. For a cluster, run the same command with the same --peers on
-    /// each of three machines, and then `catstore init` once. A server that has lost its data directory rejoins when it is started again.
+    /// each of three machines, and then `catstore init` once. A server that has lost its data directory
+    /// rejoins when it is started again.
     Server(nodes::ServerArgs),
     /// Run a master, which manages the cluster topology
     Master(nodes::MasterArgs),

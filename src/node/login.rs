@@ -18,8 +18,9 @@ pub struct Login {
 }
 
 impl Node {
-    /// Returns whether a credential that the cluster does not know is refused. Without any token, it is ignored, so that
-    /// a client may keep the password of its Redis. With tokens, it may be a mistyped one, whose writes would go astray.
+    /// Returns whether a credential that the cluster does not know is refused. Without any token, it is
+    /// ignored, so that a client may keep the password of its Redis. With tokens, it may be a mistyped one,
+    /// whose writes would go astray.
     pub fn checks_credentials(&self) -> bool {
         self.options().tokens.is_some() || !self.shared.database_tokens.is_empty()
     }

@@ -70,7 +70,8 @@ impl Endpoint for ExecuteLarge {
     type Response = ExecuteResponse;
 }
 
-/// Asks a worker for its term. A leader forwards next to nothing to its followers, so the question waits behind nothing.
+/// Asks a worker for its term. A leader forwards next to nothing to its followers, so the question waits
+/// behind nothing.
 pub(super) struct AskTerm;
 
 impl Endpoint for AskTerm {

@@ -24,7 +24,8 @@ use std::time::Duration;
 const MAX_INLINE_REPLY_BYTES: usize = 4 << 20;
 
 impl Router {
-    /// Handles a request with the method `Execute`, `AskTerm`, `ReadChunk`, `ReadPiece`, `ReleasePins` or `LookUpCursor`.
+    /// Handles a request with the method `Execute`, `AskTerm`, `ReadChunk`, `ReadPiece`, `ReleasePins` or
+    /// `LookUpCursor`.
     ///
     /// # Errors
     ///

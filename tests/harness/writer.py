@@ -1,6 +1,7 @@
 """A client that keeps writing while servers come and go."""
 
 import contextlib
+import random
 import re
 import threading
 import time
@@ -9,7 +10,7 @@ from . import Redis, ReplyError, wait_until
 
 
 def log_in(url, port=3000, host="127.0.0.1"):
-    redis = Redis(port, host)
+    redis = Redis(port, host, timeout=5)
     redis("AUTH", re.search(r"catdb_\w+", url)[0])
     return redis
 
@@ -26,9 +27,9 @@ class Writer(threading.Thread):
 
     def run(self):
         while not self.is_stopping:
-            for port, host in self.addresses():
-                with contextlib.suppress(OSError, ReplyError):
-                    self.write(log_in(self.url, port, host))
+            # An address may change with every restart.
+            with contextlib.suppress(OSError, IndexError):
+                self.write(log_in(self.url, *random.choice(self.addresses())))
             time.sleep(0.05)
 
     def write(self, redis):

@@ -1,5 +1,6 @@
-//! Administrative commands: `clear` deletes all keys of a database or a group, `close` and `open` control a node's store
-//! while its process keeps running, and `promote` recovers a group that has permanently lost its quorum.
+//! Administrative commands: `clear` deletes all keys of a database or a group, `close` and `open` control a
+//! node's store while its process keeps running, and `promote` recovers a group that has permanently lost its
+//! quorum.
 
 use super::{member, status};
 use crate::api::{ClusterView, GroupState, MasterStatus, NodeState, Problem, PromoteReply, RecoverRequest};

@@ -136,8 +136,8 @@ struct StoreArgs {
     /// Directory that `/put_file` may read from [default: the current directory, if listening on loopback]
     #[arg(long, value_name = "DIR", env = "CATSTORE_FILES")]
     files: Option<PathBuf>,
-    /// How a leader confirms its leadership for a read: by asking a quorum, or with a lease. A lease saves a round trip,
-    /// but returns old values after the machine was paused
+    /// How a leader confirms its leadership for a read: by asking a quorum, or with a lease. A lease saves a
+    /// round trip, but returns old values after the machine was paused
     #[arg(long, value_name = "quorum|lease", env = "CATSTORE_READS", default_value = "quorum")]
     #[arg(value_parser = ["lease", "quorum"], hide_possible_values = true)]
     reads: String,

@@ -214,7 +214,8 @@ impl NodeOptions {
             refuse(
                 "without TLS, tokens and values would cross the network in clear",
                 "for a new cluster, add --tls-cert, --tls-key and --ca, whose files `catstore token tls` creates; \
-                 in a cluster without TLS, or on a network that you trust, set CATSTORE_PLAINTEXT=true or add --plaintext",
+                 in a cluster without TLS, or on a network that you trust, set CATSTORE_PLAINTEXT=true or \
+                 add --plaintext",
             )
         } else {
             Ok(())

@@ -4,9 +4,9 @@
 //! would be the write. The voter therefore *applies* an entry, which lets replies, reads and watches see it, only once
 //! the learner has synced it too.
 //!
-//! The learner must not be able to stop the group. Once it has kept an entry waiting for [`MAX_WAIT_MS`], the voter goes
-//! on alone. Under constant writes the learner is never level with the voter again, so the waiting resumes as soon as
-//! the learner is close behind.
+//! The learner must not be able to stop the group. Once it has kept an entry waiting for [`MAX_WAIT_MS`], the
+//! voter goes on alone. Under constant writes the learner is never level with the voter again, so the waiting
+//! resumes as soon as the learner is close behind.
 
 use super::history::TimedIndex;
 

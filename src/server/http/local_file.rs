@@ -80,7 +80,8 @@ pub fn open_below(root: &Path, data: &Path, token_files: &[PathBuf], path: &[u8]
     Ok(LocalFile { file, length: metadata.len(), content_type: content_type_of_path(&requested), resolved })
 }
 
-/// Returns the result of [`open_below`] if the file is public, or if `client` is a process of this node's user or of root.
+/// Returns the result of [`open_below`] if the file is public, or if `client` is a process of this node's
+/// user or of root.
 /// `port` is the one that it has connected to. Performs blocking I/O.
 ///
 /// # Errors

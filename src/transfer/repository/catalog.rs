@@ -155,8 +155,9 @@ impl Catalog {
         settings::read_at(&self.records, time, objects)
     }
 
-    /// Removes the tokens from `saved`, the settings at `time`, that any cluster of the repository has revoked since, and
-    /// returns them. A damaged record is reported and skipped, because the next one knows as much.
+    /// Removes the tokens from `saved`, the settings at `time`, that any cluster of the repository has
+    /// revoked since, and returns them. A damaged record is reported and skipped, because the next one knows
+    /// as much.
     ///
     /// # Errors
     ///

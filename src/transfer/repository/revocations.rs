@@ -1,7 +1,7 @@
 //! Finds the tokens that were revoked after the moment of a restore. No I/O.
 //!
-//! A token is revoked if a record lacks it while its database lives on. The tokens that went with a dropped database are
-//! not, because undoing that drop is a reason to restore.
+//! A token is revoked if a record lacks it while its database lives on. The tokens that went with a dropped
+//! database are not, because undoing that drop is a reason to restore.
 
 use crate::cluster::topology::{DatabaseToken, SavedDatabases};
 

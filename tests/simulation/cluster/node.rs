@@ -384,7 +384,8 @@ impl<M: SimMachine> Node<M> {
         });
     }
 
-    /// Stops the machine with all of its clocks, as a hypervisor does. The wall clock is corrected some time afterwards.
+    /// Stops the machine with all of its clocks, as a hypervisor does. The wall clock is corrected some time
+    /// afterwards.
     pub fn freeze(&mut self, sys: &mut System, duration: u64) {
         sys.count("machine frozen");
         self.paused_until = self.paused_until.max(sys.now + duration);

@@ -215,7 +215,8 @@ impl World {
     }
 }
 
-/// [`Bug::MandateBeforeOwnEntry`]: returns the mandate of a leader that may not have applied the entries of earlier terms.
+/// [`Bug::MandateBeforeOwnEntry`]: returns the mandate of a leader that may not have applied the entries of
+/// earlier terms.
 pub fn early_mandate<L: RaftLog>(core: &Core<L>) -> Mandate {
     let followers = core.membership().voters.iter().copied().filter(|id| *id != core.id()).collect();
     Mandate { term: core.term(), followers }

@@ -270,8 +270,8 @@ impl World {
         side.iter().for_each(|chosen| self.sys.net.isolate(Endpoint::Worker(*chosen), &others, until));
     }
 
-    /// Freezes `leader` among writes. The clients turn to its successor, whose first entry may take a while, and return to
-    /// it when it wakes up.
+    /// Freezes `leader` among writes. The clients turn to its successor, whose first entry may take a while,
+    /// and return to it when it wakes up.
     fn freeze_leader(&mut self, group: u32, leader: u64) {
         let Some(node) = self.workers.0.get_mut(&leader).take_if(|_| self.sys.faults_enabled) else { return };
         let duration = self.sys.between(1500, 5000) * MS;

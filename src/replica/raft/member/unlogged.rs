@@ -4,8 +4,8 @@
 //! the entries that it has seen are applied, and until this member is known to have led after the batch arrived. A
 //! round of heartbeats shows that, and so does the commit of any later entry.
 //!
-//! If the member is deposed first, the batch shares the fate of the next entry. Rejecting it would let its client repeat
-//! it after a write that the client has sent later.
+//! If the member is deposed first, the batch shares the fate of the next entry. Rejecting it would let its
+//! client repeat it after a write that the client has sent later.
 
 use super::Member;
 use crate::error::{Error, ErrorCode, ErrorOutcome};

@@ -196,8 +196,9 @@ fn authenticate(session: &mut Session, args: &Args<'_>) -> CommandResult {
     result.inspect_err(|_| end_default_rights(session, args))
 }
 
-/// Follows a login with `args` that has failed for any reason. Clients send commands without waiting for its reply. Those
-/// must not run with more rights than the token would have given, so the session gets one that is never valid.
+/// Follows a login with `args` that has failed for any reason. Clients send commands without waiting for its
+/// reply. Those must not run with more rights than the token would have given, so the session gets one that
+/// is never valid.
 fn end_default_rights(session: &mut Session, args: &Args<'_>) {
     let is_admin_by_default = session.caller.is_some() && session.token.is_empty();
     if is_admin_by_default && args.rest(1).iter().any(|word| is_checked(session, word)) {
