@@ -69,12 +69,13 @@ fn every_http_endpoint_enforces_its_role() {
             // These apply the token's limits to each command or entry; see `database_tokens.rs`.
             ("command" | "slowlog" | "top" | "clients", _) => (1, false),
             ("kv" | "get" | "watch" | "usage" | "uploads", "GET" | "HEAD") => (1, false),
-            ("kv" | "put" | "delete" | "batch" | "uploads", _) => (2, false),
+            ("kv" | "put" | "delete" | "batch" | "uploads" | "flush", _) => (2, false),
             ("clear", _) => (2, true),
             ("put_file" | "close" | "verify" | "admin" | "databases" | "tokens", _) => (3, true),
             _ => panic!("no expected role for {method} {template}"),
         };
-        let has_key = ["kv", "get", "watch", "usage", "uploads", "put", "delete", "batch"].contains(&name);
+        let has_key =
+            ["kv", "get", "watch", "usage", "uploads", "put", "delete", "batch", "flush"].contains(&name);
         for (node, database) in [(server, 0), (server, 1), (gateway, 0), (gateway, 1)] {
             let key = "k";
             let path = match template {

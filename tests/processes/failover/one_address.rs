@@ -169,7 +169,8 @@ fn only_the_leader_is_preferred_and_the_others_stay_ready_during_an_election() {
     let followers = fleet.followers(leader);
     fleet.members[leader].get("/readyz?leads=shop").assert_status(200);
     let refusal = fleet.members[followers[0]].get("/readyz?leads=shop").assert_status(503).text();
-    assert_eq!(fleet.members[leader].get("/readyz?leads=shoe").assert_status(503).text(), refusal);
+    fleet.members[leader].get("/readyz?leads=shoe").assert_status(200);
+    assert_eq!(fleet.members[followers[0]].get("/readyz?leads=shoe").assert_status(503).text(), refusal);
 
     fleet.members[leader].kill();
     wait_until("another server leads the database", || {

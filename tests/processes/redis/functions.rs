@@ -39,6 +39,13 @@ fn issue_token(cluster: &Cluster, args: &[&str]) -> String {
 }
 
 const NOT_FOUND: &str = "ERR Function not found";
+/// Flushes all databases, which needs the token of `shop` out of the way. Returns a new one.
+fn flush_all(cluster: &Cluster, redis: &mut Redis) -> String {
+    cluster.run(&["database", "revoke", "shop", "default"]).assert_exit(0);
+    assert_eq!(ask(redis, "FLUSHALL"), "OK");
+    issue_token(cluster, &["token", "shop", "--name", "successor"])
+}
+
 /// Calls in the lower and in the upper half of the slots.
 const CALLS: [&str; 2] = ["FCALL f 1 b", "FCALL f 1 a"];
 
@@ -63,7 +70,7 @@ fn libraries_follow_growth_and_the_drain_of_the_first_group() {
         }
     });
 
-    assert_eq!(ask(&mut redis, "FLUSHALL"), "OK");
+    let token = flush_all(&cluster, &mut redis);
     cluster.run(&["drain", "--group", "0"]).assert_exit(0);
     second.kill_and_restart();
     assert_eq!(ask(&mut connect(&second), "FCALL f 0"), version.to_string());
@@ -189,7 +196,14 @@ fn libraries_are_in_archives_and_repositories() {
 
     let mut redis = connect(&cluster.server);
     load(&mut redis, "f", "return 'cluster'");
-    assert_eq!(ask(&mut redis, "FLUSHALL"), "OK");
+    let token = flush_all(&cluster, &mut redis);
+    wait_until("the repository has the new token", || {
+        let records = catstore_harness::list_files(&cluster.env.path("repository/databases"));
+        records
+            .iter()
+            .filter_map(|path| std::fs::read_to_string(path).ok())
+            .find(|text| text.contains("successor"))
+    });
     cluster.run(&["backup", &archive]).assert_exit(0);
     let moment = OffsetDateTime::now_utc().format(&Rfc3339).unwrap();
     wait_until("the moment is archived", || is_restorable(&["--at", &moment]));

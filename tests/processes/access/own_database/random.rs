@@ -64,6 +64,7 @@ const OPEN_PATHS: &[&str] = &[
     "",
     "batch",
     "clients",
+    "flush",
     "cluster",
     "command",
     "databases",

@@ -76,8 +76,11 @@ fn flush_of_everything_happens_once_while_another_database_moves() {
     let cluster = Cluster::start();
     let node = &cluster.server;
     let _groups = ["b", "c"].map(|group| cluster.env.join(node, &["--group", group]));
-    let mut application = Token::issue(&cluster, "create shop --group b").listen(node, "PING");
-    run(&cluster, "database create mover");
+    // With a token for any database, a client without one could not flush them all.
+    run(&cluster, "database set 1 --name shop --group b");
+    run(&cluster, "database set 2 --name mover");
+    let mut application = Redis::connect(node.port).unwrap();
+    application.query("SELECT 1").unwrap();
     let mut admin = Redis::connect(node.port).unwrap();
     std::thread::scope(|scope| {
         let moves = scope.spawn(|| {
