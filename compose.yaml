@@ -92,7 +92,7 @@ services:
       - sh
       - -ec
       - |
-        test "$$CATSTORE_AWAIT_RESTORE" != true || catstore status --wait
+        case "$$CATSTORE_AWAIT_RESTORE" in "" | 0 | [fFnN]* | [oO][fF][fF]) ;; *) catstore status --wait ;; esac
         test -s /etc/catstore/cluster-id || { catstore init --dry-run >/etc/catstore/cluster-id; sync -f /etc/catstore; }
         catstore init --cluster-id "$$(cat /etc/catstore/cluster-id)"
     environment:
