@@ -1,4 +1,4 @@
-//! Applies `patches/leveldb` to the LevelDB that `leveldb-sys` bundles, and compiles `src/store/leveldb/env.cc`.
+//! Applies `patches/leveldb` to the LevelDB that `leveldb-sys` bundles, and compiles the project's own C++ files.
 //!
 //! Each patch changes one file, and starts with its reason and its test. Only the patched files are compiled again.
 
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 const PATCHES: &str = "patches/leveldb";
+const NUMBERS_SOURCE: &str = "src/kv/script/numbers.cc";
 const ENV_SOURCE: &str = "src/store/leveldb/env.cc";
 
 fn main() {
@@ -17,6 +18,15 @@ fn main() {
         println!("cargo::rustc-cfg=expensive_checks");
     }
     compile_patched_leveldb();
+
+    println!("cargo::rerun-if-changed={NUMBERS_SOURCE}");
+    let mut numbers = cc::Build::new();
+    numbers
+        .cpp(true)
+        .std("c++17")
+        .file(NUMBERS_SOURCE)
+        .link_lib_modifier("+whole-archive")
+        .compile("catstore_numbers");
 }
 
 fn compile_patched_leveldb() {
@@ -53,12 +63,12 @@ fn cmake_setting<'a>(cache: &'a str, prefix: &str) -> &'a str {
     value.unwrap_or_else(|| panic!("CMake's cache has no {prefix}"))
 }
 
-/// Applies the patches in the order of their names. Returns the new text of each file, by its path in `sources`.
+/// Applies the patches in the order of their numbers. Returns the new text of each file, by its path in `sources`.
 fn patched_files(sources: &Path) -> BTreeMap<String, String> {
     let entries = fs::read_dir(PATCHES).expect("the patches can be listed");
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.expect("a patch can be listed").path()).collect();
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "patch"));
-    paths.sort();
+    paths.sort_by_key(|path| path.file_name()?.to_str()?.split_once('-')?.0.parse::<u32>().ok());
 
     let mut files = BTreeMap::new();
     for path in paths {

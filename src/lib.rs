@@ -51,5 +51,5 @@ pub mod internals {
         )*};
     }
 
-    expose!(access, cluster, encoding, kv, limits, replica, router, rpc, node, server, store, version);
+    expose!(access, cluster, encoding, kv, limits, push, replica, router, rpc, node, server, store, version);
 }

@@ -19,3 +19,11 @@ pub const NEWEST_VERSION: u32 = 22;
 
 /// The version from which voters tell each other their terms, to confirm reads.
 pub const TERM_QUESTIONS: u32 = 22;
+/// The version from which nodes notice published messages that are lost with their sender.
+pub const MESSAGE_WITNESSES: u32 = 22;
+/// The version from which the log tells a continuous backup of removals that have found nothing.
+pub const WITHDRAWALS: u32 = 22;
+/// The version from which `CLIENT LIST`, `CLIENT KILL` and `CLIENT UNBLOCK` reach the other nodes.
+pub const CLIENT_ORDERS: u32 = 22;
+/// The version from which a blocking command that finds nothing ends the request of its pipeline.
+pub const POP_ATTEMPTS: u32 = 22;

@@ -259,6 +259,8 @@ impl Client {
 
     pub(crate) fn ask_masters<T: DeserializeOwned>(&self, request: &NodeRequest<'_>) -> Result<T> {
         self.execute(Target::Masters, request, NodeResponse::json).map_err(|error| match error.code() {
+            // A master that is starting says what it waits for.
+            ErrorCode::Starting => error,
             code if code.is_misdirected() || code.is_unavailable() || code == ErrorCode::Unreachable => {
                 Error::new(ErrorCode::NoQuorum, error.detail())
                     .outcome(error.stated_outcome())

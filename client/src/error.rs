@@ -397,7 +397,8 @@ impl Error {
     /// Creates the error for a write that may or may not have been applied, with a hint on how to find out.
     pub fn unknown_outcome(detail: impl Into<String>) -> Error {
         Error::new(ErrorCode::UnknownOutcome, detail).hint(
-            "read the key to check whether the write was applied; run `catstore status` to check the group",
+            "read the key through this server to check whether the write was applied; \
+             run `catstore status` to check the group",
         )
     }
 

@@ -158,12 +158,13 @@ impl Client {
         let chunk_finished = Condvar::new();
         let lock = || chunks.lock();
         let send = |_: &()| {
+            let mut chunk = Vec::new();
             loop {
                 let is_window_full = |chunks: &mut ChunkReader<'_>| chunks.is_window_full();
                 let mut reader = lock();
                 chunk_finished.wait_while(&mut reader, is_window_full);
-                let next = reader.next();
-                let Some((number, chunk)) = next.inspect_err(|_| reader.failed = true)? else {
+                let next = reader.next(&mut chunk);
+                let Some(number) = next.inspect_err(|_| reader.failed = true)? else {
                     return Ok(());
                 };
                 drop(reader);
@@ -221,19 +222,19 @@ impl<'a> ChunkReader<'a> {
         !self.failed && self.in_flight.first().is_some_and(|first| self.next >= first + CHUNK_WINDOW)
     }
 
-    /// Returns the next chunk to send and its number, or `None` at the end of the file or after a failure.
+    /// Reads the next `chunk` to send. Returns its number, or `None` at the end of the file or after a failure.
     /// Skipped chunks are still read, because the checksum covers them.
-    fn next(&mut self) -> Result<Option<(u64, Vec<u8>)>> {
+    fn next(&mut self, chunk: &mut Vec<u8>) -> Result<Option<u64>> {
         while !self.failed && self.next * (CHUNK_SIZE as u64) < self.length {
             let number = self.next;
             let rest = self.length - self.next * CHUNK_SIZE as u64;
-            let mut chunk = vec![0; rest.min(CHUNK_SIZE as u64) as usize];
-            self.file.read_exact(&mut chunk).map_err(read_error)?;
-            self.checksum.update(&chunk);
+            chunk.resize(rest.min(CHUNK_SIZE as u64) as usize, 0);
+            self.file.read_exact(chunk).map_err(read_error)?;
+            self.checksum.update(chunk);
             self.next += 1;
             if number >= self.stored_chunks {
                 self.in_flight.insert(number);
-                return Ok(Some((number, chunk)));
+                return Ok(Some(number));
             }
             self.uploaded_bytes += chunk.len() as u64;
         }

@@ -4,8 +4,10 @@
 //! most requests it only adds to the [`Statistics`]. The adapter builds a [`Summary`] of the few that are slow, have
 //! failed or are sampled.
 
+pub mod blocked;
 pub mod clients;
 mod history;
+pub mod orders;
 pub mod sizes;
 pub mod slow_log;
 mod statistics;

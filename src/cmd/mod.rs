@@ -33,7 +33,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use keys::{get, list, put, stat, uploads, usage, watch};
 use run::{bench, demo, nodes};
 use terminal::logging::LogFormat;
-use terminal::output;
+use terminal::{advice, output};
 use transfer::{backup, history, import, restore, undo};
 
 const LONG_ABOUT: &str = "\
@@ -196,6 +196,30 @@ pub enum CliCommand {
     ScriptCompiler,
 }
 
+/// Lets the advice of a client command name the cluster as its command line does.
+fn aim_advice(matches: &clap::ArgMatches) {
+    const GROUP: &str = "ClientArgs";
+    fn is_client(command: &clap::Command) -> bool {
+        command.get_groups().any(|group| group.get_id() == GROUP) || command.get_subcommands().any(is_client)
+    }
+    let innermost = std::iter::successors(Some(matches), |matches| Some(matches.subcommand()?.1)).last();
+    let is_given = |matches: &&clap::ArgMatches| {
+        let ids = matches.ids().filter(|id| ["master", "token_file", "ca"].contains(&id.as_str()));
+        ids.into_iter()
+            .any(|id| matches.value_source(id.as_str()) == Some(clap::parser::ValueSource::CommandLine))
+    };
+    let Some(innermost) = innermost.filter(is_given) else { return };
+    let command = Cli::command();
+    let clients = command.get_subcommands().filter(|command| is_client(command));
+    let subcommands: Vec<String> = clients.map(|command| command.get_name().to_owned()).collect();
+    if subcommands.iter().any(|name| Some(&name[..]) == matches.subcommand_name())
+        && innermost.try_contains_id("master").is_ok()
+        && let Ok(client) = options::ClientArgs::from_arg_matches(innermost)
+    {
+        advice::AIM.get_or_init(|| advice::Aim { subcommands, settings: client.settings() });
+    }
+}
+
 impl Cli {
     /// Parses the process's arguments and environment.
     ///
@@ -206,6 +230,7 @@ impl Cli {
         match ignore_unset_env(Cli::command()).try_get_matches() {
             Ok(matches) => {
                 reject_late_verb(&matches)?;
+                aim_advice(&matches);
                 Cli::from_arg_matches(&matches)
             }
             // Parse again with all of the help, which also lists the environment variables that were ignored above.

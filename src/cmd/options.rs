@@ -2,6 +2,7 @@
 
 use super::installed::InstalledCluster;
 use super::redis_url::RedisUrl;
+use super::terminal::advice::Setting;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_database_name, find_database, is_database_token};
@@ -179,20 +180,25 @@ impl ClientArgs {
     /// Returns the options with which a recommended command reaches the same cluster, each after a space. It
     /// leaves out those that the environment supplies, as it does in a container.
     pub fn as_options(&self) -> String {
+        self.settings().iter().map(|(option, _, value)| format!(" {option} {value}")).collect()
+    }
+
+    /// Returns what [`ClientArgs::as_options`] consists of.
+    pub fn settings(&self) -> Vec<Setting> {
         let text_of = |path: &Option<PathBuf>| {
             path.as_deref().map(Path::to_string_lossy).unwrap_or_default().into_owned()
         };
-        let mut options = String::new();
+        let mut settings = Vec::new();
         for (option, variable, value) in [
             ("--master", "CATSTORE_MASTER", self.master.join(",")),
             ("--token-file", "CATSTORE_TOKEN_FILE", text_of(&self.token.token_file)),
             ("--ca", "CATSTORE_CA", text_of(&self.token.ca)),
         ] {
             if !value.is_empty() && !std::env::var(variable).is_ok_and(|supplied| supplied == value) {
-                options += &format!(" {option} {}", text::shell_quote(&hide_credentials(&value)));
+                settings.push((option, variable, text::shell_quote(&hide_credentials(&value))));
             }
         }
-        options
+        settings
     }
 
     /// Returns whether `--master` names the cluster.
@@ -266,7 +272,9 @@ fn connect_with(
     }
     match InstalledCluster::load() {
         Ok(Some(installed)) => installed.connect(&named, auth, connect),
-        Err(error) if named.is_empty() && *auth == AuthArgs::default() => Err(error),
+        Err(error) if named.is_empty() && (*auth == AuthArgs::default() || is_malformed(&error)) => {
+            Err(error)
+        }
         // Whoever has settings of their own does not depend on the file.
         Ok(None) | Err(_) => connect(&named, auth),
     }
@@ -308,6 +316,11 @@ pub fn read_error(path: &Path, cause: io::Error) -> Error {
     let is_denied = cause.kind() == io::ErrorKind::PermissionDenied;
     let error = Error::new(ErrorCode::Usage, format!("cannot read {}", path.display())).cause(cause);
     if is_denied { error.hint("run this command with sudo") } else { error }
+}
+
+fn is_malformed(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    cause.is_some_and(|cause| cause.kind() == io::ErrorKind::InvalidData)
 }
 
 fn without_blanks(addresses: &[String]) -> Vec<String> {

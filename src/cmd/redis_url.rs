@@ -51,8 +51,16 @@ impl RedisUrl {
         let token = String::from_utf8(token).map_err(|_| invalid())?;
 
         // A command must not silently work on another database than the URL names.
-        if !path.is_empty() && path != "0" {
-            return Err(invalid().hint("omit the path, and select the database with --db"));
+        let options = options.split('&').filter_map(|option| option.split_once('='));
+        let selects = |name: &str| {
+            let name = percent_encoding::percent_decode_str(name).decode_utf8_lossy().to_lowercase();
+            matches!(&name[..], "db" | "database")
+        };
+        let mut numbers = options.filter(|(name, _)| selects(name)).map(|(_, number)| number).chain([path]);
+        if numbers.any(|number| !matches!(number, "" | "0")) {
+            return Err(
+                invalid().hint("omit the number of the database from the URL, and select it with --db")
+            );
         }
         Ok(RedisUrl { address, token: Some(token).filter(|token| !token.is_empty()), has_tls })
     }
@@ -81,6 +89,17 @@ mod tests {
             let url = RedisUrl::parse(text).unwrap();
             assert_eq!((&*url.address, url.token.as_deref(), url.has_tls), (address, token, has_tls));
         }
+    }
+
+    #[test]
+    fn no_way_of_selecting_another_database_is_ignored() {
+        for rest in
+            ["/1", "?db=1", "/0?db=1", "/?timeout=1&db=1", "?db=0&db=1", "?database=1", "?DB=1", "?%64b=1"]
+        {
+            let error = RedisUrl::parse(&format!("redis://cats{rest}")).err().expect(rest);
+            assert!(error.to_string().contains("--db"), "{error}");
+        }
+        assert!(RedisUrl::parse("redis://cats?db=0&dbx=1").is_ok());
     }
 
     #[test]

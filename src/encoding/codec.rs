@@ -50,11 +50,20 @@ pub fn encode_into<T: Serialize + ?Sized>(value: &T, buffer: Vec<u8>) -> Result<
 /// Fails in the same cases as [`encode`].
 pub fn hash<const BYTES: usize>(value: &impl Serialize) -> Result<[u8; BYTES], EncodeError> {
     let mut hash = [0; BYTES];
-    postcard::serialize_with_flavor(value, Hashing(blake3::Hasher::new()))?.fill(&mut hash);
+    postcard::serialize_with_flavor(value, Hashing::default())?.fill(&mut hash);
     Ok(hash)
 }
 
-struct Hashing(blake3::Hasher);
+#[derive(Default)]
+struct Hashing {
+    hasher: blake3::Hasher,
+    /// BLAKE3 is several times as fast if it gets many chunks at once.
+    pending: Vec<u8>,
+}
+
+impl Hashing {
+    const PENDING_BYTES: usize = 16 << 10;
+}
 
 impl postcard::ser_flavors::Flavor for Hashing {
     type Output = blake3::OutputReader;
@@ -62,16 +71,31 @@ impl postcard::ser_flavors::Flavor for Hashing {
     type FinalizeError = Infallible;
 
     fn try_push(&mut self, byte: u8) -> Result<(), Infallible> {
-        self.try_extend(&[byte])
-    }
-
-    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
-        self.0.update(bytes);
+        if self.pending.is_empty() {
+            return self.try_extend(&[byte]);
+        }
+        self.pending.push(byte);
         Ok(())
     }
 
-    fn finalize(self) -> Result<blake3::OutputReader, Infallible> {
-        Ok(self.0.finalize_xof())
+    fn try_extend(&mut self, bytes: &[u8]) -> Result<(), Infallible> {
+        // A short value needs no allocation, and a long string no copy.
+        if self.pending.is_empty() && (self.hasher.count() < 1024 || bytes.len() >= Hashing::PENDING_BYTES) {
+            self.hasher.update(bytes);
+            return Ok(());
+        }
+        for piece in bytes.chunks(Hashing::PENDING_BYTES) {
+            self.pending.extend_from_slice(piece);
+            if self.pending.len() >= Hashing::PENDING_BYTES {
+                self.hasher.update(&self.pending);
+                self.pending.clear();
+            }
+        }
+        Ok(())
+    }
+
+    fn finalize(mut self) -> Result<blake3::OutputReader, Infallible> {
+        Ok(self.hasher.update(&self.pending).finalize_xof())
     }
 }
 

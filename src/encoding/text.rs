@@ -49,6 +49,9 @@ pub fn sanitize(line: &str) -> String {
 /// Escapes the characters that JSON allows in strings but a terminal would interpret.
 /// The document's value is unchanged.
 pub fn sanitize_json(json: &str) -> String {
+    if json.bytes().max() < Some(0x7f) {
+        return json.to_owned();
+    }
     let mut text = String::with_capacity(json.len());
     for c in json.chars() {
         if ('\u{7f}'..='\u{9f}').contains(&c) || is_invisible(c) {

@@ -34,6 +34,7 @@
 pub mod changes;
 pub mod dump;
 mod eval;
+pub mod history;
 pub mod migration;
 mod model;
 pub mod rdb;
@@ -49,7 +50,7 @@ pub use eval::{
     Response, SharedSources, Snapshot, Stop, Transaction, Wait, initial_rows, inspect, read, read_piece,
     read_until_cancelled, too_expensive_for_a_reader,
 };
-pub use model::entry::{Flush, FlushCause, UndoTag};
+pub use model::entry::{Flush, FlushCause, ReadUpTo, UndoTag};
 pub use model::migrations::{
     Departure, InPhase, Migrations, OutPhase, Outgoing, SourceEntry, TargetState, TransferPosition,
 };
@@ -76,7 +77,7 @@ pub use txn::{
     ScriptScope, Txn, collection, head, verify,
 };
 pub use types::bitmap::BitmapCommand;
-pub use types::command::{Command, Gather};
+pub use types::command::Command;
 pub use types::hash::HashCommand;
 pub use types::hyperloglog::HyperLogLogCommand;
 pub use types::internal::InternalCommand;

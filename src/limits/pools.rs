@@ -18,9 +18,8 @@ macro_rules! pools {
 }
 
 pools! {
-    /// It must hold the largest Redis request on a node with 512 MiB of memory.
     REQUESTS: Bytes(256 << 20), "requests that are being received or executed";
-    /// Each may be as large as all of [`REQUESTS`].
+    /// Each may be as large as a Redis request can be.
     OVERDRAFTS: Fixed(1), "requests that exceed that memory, while others wait";
     /// Kept apart from requests, so that they cannot keep a node from reading.
     UPLOADS: Bytes(128 << 20), "chunks of uploads";

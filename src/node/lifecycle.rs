@@ -109,7 +109,10 @@ pub fn run(options: NodeOptions, listen: Listen) -> Result<Exit> {
     shut_down(node, listener);
 
     // A worker that starts again must not find its replica.
-    let exit = outcome?;
+    let exit = outcome.map_err(|error| match error.code() {
+        ErrorCode::Corrupt => error.hint(super::damage::remedy(node.options(), node.index())),
+        _ => error,
+    })?;
     match (exit, node.info()) {
         (Exit::StartAgain, _) => node.worker()?.store.discard()?,
         (Exit::SetAside, Some(info)) => set_aside(&info.data)?,
@@ -243,6 +246,7 @@ fn shut_down(node: &Arc<Node>, mut listener: Box<dyn Listener>) {
         transfer_leadership(node, &**store, TRANSFER_TIMEOUT);
         Ok(())
     });
+    node.push.say_farewell();
     // Stop accepting before closing connections, because a client whose connection is closed reconnects
     // immediately.
     listener.stop_accepting();

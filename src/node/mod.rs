@@ -25,6 +25,7 @@
 mod affinity;
 mod config;
 mod copies;
+mod damage;
 mod libraries;
 mod lifecycle;
 mod login;

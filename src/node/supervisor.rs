@@ -4,6 +4,7 @@
 //! the server sets the directory aside and joins with a new one, while its worker keeps serving.
 
 use super::Node;
+use super::damage::stopped_master;
 use super::master::recovery::rebuild_topology;
 use super::master::start::{begin_anew, initialize_recovered, join_patiently, serve};
 use super::master::{HEARTBEAT_TIMEOUT, Master};
@@ -86,18 +87,27 @@ pub fn supervise(node: &Node, mut master: Arc<Master>, mut dir: Result<DataDir>)
         } else if let Err(error) = master.store.close(CloseReason::Restart) {
             log::debug!("cannot close the master: {error}");
         }
-        dir = replace(node, &mut master, is_replaceable);
+        dir = replace(node, &mut master, is_replaceable, &error);
     }
 }
 
-/// Waits until a new master may start, puts it in the place of `master`, and returns its directory.
-fn replace(node: &Node, master: &mut Arc<Master>, is_replaceable: bool) -> Result<DataDir> {
+/// Waits until a new master may start, puts it in the place of `master`, which `cause` has stopped, and
+/// returns its directory.
+fn replace(node: &Node, master: &mut Arc<Master>, is_replaceable: bool, cause: &Error) -> Result<DataDir> {
     let roles = &node.roles;
     if is_replaceable {
         // The old one would keep answering from its last topology.
         *master = roles.replace_master(master);
     }
     while roles.recovered.lock().is_none() && !(is_replaceable && is_dispensable(node)) {
+        if is_replaceable {
+            // The worker knows the masters only once it has read its directory.
+            master.store.explain_absence(stopped_master(
+                cause,
+                node.address(),
+                node.view().masters.len() != 1,
+            ));
+        }
         if node.is_stopping() {
             return Err(Error::new(ErrorCode::Closed, "this server is stopping"));
         }

@@ -12,6 +12,7 @@ mod pubsub;
 mod tracking;
 mod watch;
 
+pub use pubsub::lookout;
 pub use pubsub::{Delivery, PubSub, Subscriber, Topic};
 pub use tracking::{ClientId, INVALIDATION_CHANNEL, Inbox, Invalidation, Tracker, TrackerOptions};
 pub use watch::{WatchOptions, Watcher};

@@ -10,7 +10,7 @@
 //! A watch can break, and changes are then missed. A cache that misses a change would be wrong for ever, so
 //! the notifier flushes all caches after a gap, and once a second while a group is silent. A notification
 //! cannot be made up for, so subscribers are disconnected after a gap, as they would be by a Redis that
-//! restarts.
+//! restarts, and again whenever the watch fails to start.
 //!
 //! # Which notifier serves whom
 //!
@@ -22,6 +22,9 @@
 //! | Of a database | The groups of that database | The tokens of the database |
 //! | Of a sub-database, kept running by that of its parent | The group of the sub-database | The tokens of the parent |
 //! | The *general* one | All groups | All other tokens |
+//!
+//! Notifications must keep their order, so the notifier of a parent also delivers those of its sub-databases,
+//! which are in the same group. That of a new sub-database stands in while it is still in another group.
 //!
 //! Until the general notifier can start, its subscribers are served by the notifiers of the databases that
 //! their channels name.
@@ -70,6 +73,8 @@ pub(super) struct Notifier {
     database: Option<u8>,
     /// Whether it has started a watch, which has not ended.
     is_following: AtomicBool,
+    /// Whether subscribers may miss the changes before its next watch.
+    has_gap: AtomicBool,
     state: Mutex<State>,
     wake: Notify,
 }
@@ -141,7 +146,9 @@ impl Notifier {
             state.barriers.push(sender);
         }
         self.wake.notify_one();
-        let _ = clock::timeout(CLIENT_TIMEOUT, passed).await;
+        if clock::timeout(CLIENT_TIMEOUT, passed).await.is_err() {
+            self.has_gap.store(true, Ordering::Relaxed);
+        }
     }
 
     pub(super) fn is_following(&self) -> bool {
@@ -221,15 +228,19 @@ impl Push {
         NotifyFlags(policy.unwrap_or_default().notify_flags)
     }
 
-    /// Disconnects the subscribers that may have missed a notification from `notifier`.
+    /// Disconnects the subscribers that may have missed a notification from `notifier`. While it is not following, that
+    /// spares those that another notifier serves.
     fn disconnect_listeners(&self, notifier: &Notifier) {
         if self.shared_flags(notifier).has_channels() {
-            self.pubsub.disconnect_listeners(&Caller::has_all_databases);
+            self.pubsub.disconnect_listeners(&|caller, source| {
+                caller.has_all_databases() && (notifier.is_following() || source == notifier.database)
+            });
         }
         if let Some(application) = self.application_of(notifier)
             && self.own_flags(notifier).has_channels()
         {
-            self.pubsub.disconnect_listeners(&|caller| caller.own_database() == Some(application.database));
+            self.pubsub
+                .disconnect_listeners(&|caller, _| caller.own_database() == Some(application.database));
         }
     }
 
@@ -260,14 +271,14 @@ impl Push {
     /// Runs one watch after another, for as long as a client has an interest.
     async fn run_notifier(self: Arc<Self>, notifier: Arc<Notifier>) {
         let notifier = &*notifier;
-        let mut has_gap = false;
+        notifier.has_gap.store(false, Ordering::Relaxed);
         let mut sub_notifiers = SubNotifiers::default();
         while !notifier.retire() && !self.host.is_stopping() {
             let barriers = notifier.take_barriers();
 
             // While notifications are turned off, subscribers miss nothing.
             if !self.needs_feed(notifier) {
-                has_gap = false;
+                notifier.has_gap.store(false, Ordering::Relaxed);
                 sub_notifiers = SubNotifiers::default();
                 drop(barriers);
                 let _ = clock::timeout(TICK, notifier.wake.notified()).await;
@@ -278,11 +289,10 @@ impl Push {
             self.keep_sub_notifiers(notifier, &mut sub_notifiers);
             let started = self.watch_everything(notifier.database, CUT_TIMEOUT).await;
             self.tracking(self.owner_of(notifier)).flush();
-            if has_gap && started.is_ok() {
+            notifier.is_following.store(started.is_ok(), Ordering::Relaxed);
+            if notifier.has_gap.swap(true, Ordering::Relaxed) || started.is_err() {
                 self.disconnect_listeners(notifier);
             }
-            notifier.is_following.store(started.is_ok(), Ordering::Relaxed);
-            has_gap = true;
             drop(barriers);
             let Ok(watcher) = started else {
                 tokio::time::sleep(FLUSH_INTERVAL).await;
@@ -305,6 +315,10 @@ impl Push {
     ) -> Result<()> {
         let mut pending_sync: Option<PendingSync> = None;
         let mut flushed_at = Instant::now();
+        let first_group = notifier
+            .database
+            .and_then(|database| self.group_of(database))
+            .filter(|group| self.is_apart(notifier, *group));
         while self.needs_feed(notifier) {
             if pending_sync.as_ref().is_some_and(|sync| Instant::now() >= sync.deadline) {
                 break;
@@ -334,7 +348,12 @@ impl Push {
                     _ = clock::timeout(TICK, notifier.wake.notified()) => {}
                 }
             }
-            self.deliver_events(notifier, &events).await;
+            self.deliver_events(
+                notifier,
+                &events,
+                first_group.filter(|group| self.is_apart(notifier, *group)),
+            )
+            .await;
             if events.iter().any(|event| event.kind == EventKind::Synced) {
                 pending_sync = None;
                 // More barriers may have arrived meanwhile.
@@ -350,8 +369,19 @@ impl Push {
         Ok(())
     }
 
-    /// Invalidates the caches that `events` affect, and publishes their notifications.
-    async fn deliver_events(&self, notifier: &Notifier, events: &[Event]) {
+    fn group_of(&self, database: u8) -> Option<u32> {
+        self.host.view().slots.owners_of(database).pop_first()
+    }
+
+    /// Returns whether `notifier` follows a sub-database whose parent is not in `group`.
+    fn is_apart(&self, notifier: &Notifier, group: u32) -> bool {
+        let parent = self.owner_of(notifier).filter(|parent| Some(*parent) != notifier.database);
+        parent.is_some_and(|parent| self.group_of(parent) != Some(group))
+    }
+
+    /// Invalidates the caches that `events` affect, and publishes their notifications. The notifier of a
+    /// sub-database stands in for that of its parent in the group `apart`.
+    async fn deliver_events(&self, notifier: &Notifier, events: &[Event], apart: Option<u32>) {
         let trackers = self.tracking(self.owner_of(notifier));
         let mut changes = Vec::new();
         let mut notifications = Vec::new();
@@ -361,17 +391,15 @@ impl Push {
                 EventKind::Change(change) if followed.contains(split_database(&change.key).0) => {
                     changes.push(&**change)
                 }
-                EventKind::Notification { group, notification }
-                    if followed.contains(notification.key.database()) =>
-                {
-                    notifications.push((*group, &**notification));
+                EventKind::Notification { group, notification } => {
+                    notifications.push((*group, &**notification))
                 }
                 EventKind::Flushed(databases) if !followed.overlaps(*databases) => {}
                 EventKind::Flushed(_) => {
                     trackers.invalidate(&std::mem::take(&mut changes)).await;
                     trackers.flush();
                 }
-                EventKind::Change(_) | EventKind::Notification { .. } => {}
+                EventKind::Change(_) => {}
                 // After a reset, the watcher fails.
                 EventKind::Synced | EventKind::Progress | EventKind::Reset(_) => {}
             }
@@ -382,20 +410,33 @@ impl Push {
         }
 
         // The two kinds of subscribers have their own settings, and see different numbers.
-        let shared = messages(&notifications, self.shared_flags(notifier), None);
+        let shared = messages(&notifications, self.shared_flags(notifier), |_, source| {
+            followed.contains(source).then_some(source)
+        });
         self.pubsub.notify(&shared, &Caller::has_all_databases);
-        if let Some(Parent { database, number }) = self.application_of(notifier) {
-            let own = messages(&notifications, self.own_flags(notifier), Some(number));
+        if let Some(database) = self.owner_of(notifier) {
+            let view = self.host.view();
+            let is_parent = notifier.database == Some(database);
+            let own = messages(&notifications, self.own_flags(notifier), |group, source| {
+                let parent = view.policy(source).parent.unwrap_or(Parent { database: source, number: 0 });
+                let is_served = is_parent || followed.contains(source) && apart == Some(group);
+                (is_served && parent.database == database).then_some(parent.number)
+            });
             self.pubsub.notify(&own, &|caller| caller.own_database() == Some(database));
         }
     }
 }
 
-/// Returns the messages for `notifications`, each of which has its group. `number` replaces that of their database.
-fn messages(notifications: &[(u32, &Notification)], flags: NotifyFlags, number: Option<u8>) -> Vec<Message> {
+/// Returns the messages for `notifications`, each of which has its group. `number_of` takes a group and a database, and
+/// returns the number that the subscribers see, or `None` if they are not to get the notification.
+fn messages(
+    notifications: &[(u32, &Notification)],
+    flags: NotifyFlags,
+    number_of: impl Fn(u32, u8) -> Option<u8>,
+) -> Vec<Message> {
     let mut messages = Vec::new();
     for (group, notification) in notifications {
-        let number = number.unwrap_or(notification.key.database());
+        let Some(number) = number_of(*group, notification.key.database()) else { continue };
         messages.extend(
             notification.messages(flags, number).map(|message| Message { group: Some(*group), ..message }),
         );

@@ -275,6 +275,9 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Takes the response to a committed request whose caller has stopped waiting. It must not block.
     fn abandon(_response: Self::Response) {}
 
+    /// Takes a response whose entry is known never to commit. One that is only dropped may have taken effect.
+    fn retract(_response: Self::Response) {}
+
     /// Returns `view` with the effects of the proposed entry at `at`, which directly follows it. The next
     /// batch also sees that entry's effects on the in-memory state. Before each batch, this is called for
     /// every unapplied entry in order.
@@ -302,6 +305,11 @@ pub trait StateMachine: Send + Sized + 'static {
     /// Returns the steps of background work that are due at `clock`, at most one for each account.
     fn due(&self, _clock: u64) -> Vec<Self::Request> {
         Vec::new()
+    }
+
+    /// Returns whether the leader holds something that only its [next step](StateMachine::due) would log.
+    fn has_unlogged_work(&self) -> bool {
+        false
     }
 
     /// The microseconds that the evaluation of a request may take.

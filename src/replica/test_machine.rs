@@ -14,6 +14,11 @@ use std::sync::{Arc, Barrier};
 
 const FORMAT: u8 = 200;
 
+thread_local! {
+    /// The number of responses that were [retracted](StateMachine::retract).
+    pub(super) static RETRACTED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Request {
     Put(String, Vec<u8>),
@@ -98,6 +103,10 @@ impl StateMachine for TestMachine {
     type Response = Reply;
     type Published = Counters;
     type Batch<'a> = TestBatch<'a>;
+
+    fn retract(_response: Reply) {
+        RETRACTED.set(RETRACTED.get() + 1);
+    }
 
     fn load(state: &dyn State, _config: &()) -> Result<TestMachine> {
         let row = state.get(&keys::COUNTERS_ROW)?.unwrap();

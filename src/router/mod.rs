@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The [`Dispatcher`] makes every decision: which group and member to contact, when to retry, and how to split a
-//! transaction. It does no I/O, so the simulator runs it too. A [`Pipeline`] performs the resulting attempts. A
+//! read. It does no I/O, so the simulator runs it too. A [`Pipeline`] performs the resulting attempts. A
 //! leader change or a migration therefore normally adds latency instead of causing an error.
 //!
 //! Only the node that received a request retries it. A member that is not the leader replies with the leader's
@@ -35,6 +35,7 @@ mod scripts;
 mod serve;
 mod streaming;
 
+pub use dispatcher::doubts::Doubts;
 pub use dispatcher::routes::{LocalMember, PeerHints, Routes};
 pub use dispatcher::sessions::Sessions;
 pub use dispatcher::{
@@ -49,6 +50,7 @@ pub use pipeline::Pipeline;
 pub use pipeline::in_flight::{Finished, InFlight, Progress};
 pub use scripts::cache as script_cache;
 pub use scripts::compile::compile_script;
+pub use streaming::DOWNLOAD_TIMEOUT_MS;
 pub use streaming::download::Download;
 pub use streaming::upload::Put;
 
@@ -56,6 +58,7 @@ use crate::access::Generation;
 use crate::api::{ClusterView, FailingRequests, SlotSet};
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::Transaction;
 use crate::kv::changes::CursorKey;
 use crate::kv::{Departure, Keyspace, RequestLimits, Response, ScanCursors, TransactionLimits};
 use crate::limits::pools;
@@ -66,7 +69,7 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// The default request timeout, chosen so that every request receives a reply or an error within ten seconds.
@@ -178,9 +181,12 @@ pub struct Router {
     script_threads: scripts::threads::ScriptThreads,
     cursors: Arc<ScanCursors>,
     sessions: Sessions,
+    doubts: Doubts,
     publisher: Arc<dyn Publisher>,
     forwards: AtomicU64,
     disk_waits: AtomicU64,
+    /// See [`Router::take_key_activity`].
+    has_served_keys: AtomicBool,
     /// Each [`local::Commit`] holds a reference.
     submitting: Arc<()>,
     /// The number of large reads and deliveries of messages that are in progress.
@@ -211,9 +217,11 @@ impl Router {
             max_value,
             limits,
             slow_operations: AtomicU64::new(0),
+            has_served_keys: AtomicBool::new(false),
             script_threads: scripts::threads::ScriptThreads::default(),
             cursors,
             sessions: Sessions::new(process_id),
+            doubts: Doubts::default(),
             forwards: AtomicU64::new(0),
             disk_waits: AtomicU64::new(0),
             submitting: Arc::default(),
@@ -232,6 +240,21 @@ impl Router {
             cross_slot_errors: self.cross_slot_errors.lock().count,
             disk_waits: self.disk_waits.load(Ordering::Relaxed),
             submitting: Arc::strong_count(&self.submitting) as u64 - 1,
+        }
+    }
+
+    /// Returns whether a request for a key has arrived since the last call. The polls of an operator have no key.
+    pub fn take_key_activity(&self) -> bool {
+        self.has_served_keys.swap(false, Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn note_activity(&self, transactions: &[Transaction]) {
+        // The flag is rarely written, so that every thread keeps it in its cache.
+        if !self.has_served_keys.load(Ordering::Relaxed)
+            && transactions.iter().any(|transaction| transaction.keys().next().is_some())
+        {
+            self.has_served_keys.store(true, Ordering::Relaxed);
         }
     }
 
@@ -344,7 +367,8 @@ impl Router {
         view: &ClusterView,
         use_routes: impl FnOnce(&Routes<'_>, Option<Error>) -> T,
     ) -> T {
-        let routes = Routes { view, local: None, hints: &self.hints, sessions: &self.sessions };
+        let routes =
+            Routes { view, local: None, hints: &self.hints, sessions: &self.sessions, doubts: &self.doubts };
         let state = self.host.replica().map(|replica| {
             let replica = replica?;
             Ok((replica.snapshot()?, leadership(&replica)))

@@ -53,6 +53,7 @@ impl Router {
         // Decode and check the request, and charge its memory to its tenant.
         let ExecuteRequest { group, relay, mut request, answer } = frame.decode::<Execute>()?;
         check_forwarded(&mut request)?;
+        self.note_activity(&request.transactions);
         let tenant = request.caller.tenant();
         let is_read_only = request.is_read_only();
         let _request_memory = if frame.size() > UNCHARGED_BYTES {

@@ -138,6 +138,10 @@ pub enum Method {
     NewerTopology,
     /// Asks a worker for its term, to confirm a read. Since cluster version 22.
     AskTerm,
+    /// Asks a node which published messages it has sent and received. Since cluster version 22.
+    Survey,
+    /// Lists, closes or unblocks a node's Redis clients. Since cluster version 22.
+    OrderClients,
 }
 
 impl Method {
@@ -170,6 +174,8 @@ impl Method {
         Method::Copies,
         Method::NewerTopology,
         Method::AskTerm,
+        Method::Survey,
+        Method::OrderClients,
     ];
 }
 

@@ -95,7 +95,6 @@ pub struct OpenConnection {
     admitted: AtomicBool,
     /// What the connection last authenticated with.
     login: Mutex<Login>,
-    requests_without_permit: AtomicU32,
     /// Whether the connection speaks HTTP, which is the only protocol with an idle timeout.
     is_http: AtomicBool,
     /// Whether an HTTP request is in flight.
@@ -150,7 +149,6 @@ impl Admission {
             admission: Arc::clone(self),
             admitted: AtomicBool::new(false),
             login: Mutex::default(),
-            requests_without_permit: AtomicU32::new(0),
             is_http: AtomicBool::new(false),
             busy: AtomicBool::new(false),
             used: AtomicBool::new(true),
@@ -412,11 +410,6 @@ impl OpenConnection {
             table.pending_bytes += more;
             self.admission.notify_if_over_limit(&table);
         }
-    }
-
-    /// Counts an HTTP request that arrived while the connection had no permit. Returns the total so far.
-    pub fn count_request_without_permit(&self) -> u32 {
-        self.requests_without_permit.fetch_add(1, Relaxed) + 1
     }
 
     /// Unregisters the connection, releasing its permit or the memory charged to it.

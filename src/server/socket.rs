@@ -1,8 +1,10 @@
 //! An accepted connection, with or without TLS, and the limit on how far HTTP may read ahead.
 
 use super::admission::OpenConnection;
+use crate::router::DOWNLOAD_TIMEOUT_MS;
 use futures_util::task::AtomicWaker;
-use std::io;
+use std::collections::VecDeque;
+use std::io::{self, Read as _};
 use std::os::fd::AsFd as _;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -13,14 +15,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
-/// Maximum number of bytes to read in one step between requests. actix parses every request that it has read, and
-/// allocates several KiB for each, so small steps keep a connection within its fixed memory allowance.
-const HEAD_STEP: usize = 1 << 10;
+/// Maximum number of bytes to read in one step between requests.
+const HEAD_STEP: usize = 2 << 10;
 /// Number of bytes to read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
-/// How long the client of a download may accept nothing. A proxy in front of a reader of 20 kB a second has
-/// buffers of several MB, and keeps its window closed for over a minute at a time.
-const DOWNLOAD_TIMEOUT_MS: u32 = 300_000;
 
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
@@ -55,6 +53,9 @@ pub struct Socket {
     pub connection: Arc<OpenConnection>,
     /// Set for HTTP only. The other protocols limit their own buffers.
     pub read_ahead: Option<Arc<ReadAhead>>,
+    /// Input that [`ReadAhead`] has kept from actix so far.
+    held: VecDeque<u8>,
+    blank_lines: BlankLines,
     write_blocked: bool,
     has_download_timeout: bool,
 }
@@ -62,7 +63,15 @@ pub struct Socket {
 impl Socket {
     /// Wraps a stream without limiting reads.
     pub fn new(stream: Pin<Box<dyn Duplex>>, connection: Arc<OpenConnection>) -> Socket {
-        Socket { stream, connection, read_ahead: None, write_blocked: false, has_download_timeout: false }
+        Socket {
+            stream,
+            connection,
+            read_ahead: None,
+            held: VecDeque::new(),
+            blank_lines: BlankLines::default(),
+            write_blocked: false,
+            has_download_timeout: false,
+        }
     }
 
     /// Limits reading with a [`ReadAhead`], and pauses it while the client is not accepting output. HTTP needs
@@ -91,6 +100,57 @@ impl Socket {
     }
 }
 
+impl Socket {
+    /// Reads what the [`ReadAhead`] allows.
+    fn poll_read_http(&mut self, context: &mut Context<'_>, to: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Socket { stream, read_ahead: Some(read_ahead), held, blank_lines, connection, .. } = self else {
+            return self.stream.as_mut().poll_read(context, to);
+        };
+        let allowance = read_ahead.allowance.load(Relaxed);
+        let before = to.filled().len();
+        if held.is_empty() {
+            // Even without an allowance, read a little, to notice the end of the input.
+            let limit = if allowance == 0 { HEAD_STEP } else { allowance };
+            let read = match pin!(stream.as_mut().take(limit as u64)).poll_read(context, to) {
+                Poll::Pending if connection.is_input_closed() => return Poll::Ready(Ok(())),
+                read => ready!(read),
+            };
+            if to.filled().len() == before {
+                read_ahead.at_end.store(true, Relaxed);
+                return Poll::Ready(read);
+            }
+        } else {
+            let count =
+                held.read(to.initialize_unfilled_to(allowance.min(held.len()).min(to.remaining())))?;
+            to.advance(count);
+        }
+
+        // Take back what follows the allowance, or a blank line.
+        let input = &to.filled()[before..];
+        let mut passed = input.len().min(allowance);
+        let mut left = allowance - passed;
+        if !read_ahead.is_in_sized_body.load(Relaxed)
+            && let Some(end) = blank_lines.find(&input[..passed])
+        {
+            passed = end;
+            left = 0;
+        }
+        held.extend(&input[passed..]);
+        held.rotate_right(input.len() - passed);
+        to.set_filled(before + passed);
+        read_ahead.allowance.store(left, Relaxed);
+        if passed > 0 {
+            return Poll::Ready(Ok(()));
+        }
+        // Until this returns, actix has parsed nothing. The next step must wait for that.
+        read_ahead.paused.register(context.waker());
+        if !read_ahead.serving.load(Relaxed) {
+            read_ahead.allow(HEAD_STEP, false);
+        }
+        Poll::Pending
+    }
+}
+
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context, to: &mut ReadBuf) -> Poll<io::Result<()>> {
         if self.write_blocked {
@@ -98,24 +158,14 @@ impl AsyncRead for Socket {
             return Poll::Pending;
         }
         let before = to.filled().len();
-        let Socket { stream, read_ahead, .. } = &mut *self;
-        let read = match read_ahead {
-            Some(read_ahead) => {
-                let allowance = ready!(read_ahead.poll_allowance(cx));
-                let read = pin!(stream.as_mut().take(allowance as u64)).poll_read(cx, to);
-                read_ahead.consume(to.filled().len() - before);
-                if read.is_ready() && to.filled().len() == before {
-                    read_ahead.at_end.store(true, Relaxed);
-                }
-                read
-            }
-            None => stream.as_mut().poll_read(cx, to),
-        };
+        let read = self.poll_read_http(cx, to);
         match read {
             // A missing TLS close_notify must not abort the responses in flight. Every protocol detects a
             // truncated request by itself.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-            Poll::Pending if self.connection.is_input_closed() => Poll::Ready(Ok(())),
+            Poll::Pending if self.read_ahead.is_none() && self.connection.is_input_closed() => {
+                Poll::Ready(Ok(()))
+            }
             Poll::Ready(Ok(())) => {
                 self.connection.charge(to.filled().len() - before);
                 Poll::Ready(Ok(()))
@@ -150,16 +200,43 @@ impl AsyncWrite for Socket {
     }
 }
 
-/// Limits how far an HTTP connection is read beyond the request that is being served.
+/// Finds the blank lines that end the head of a request, or a chunked body.
+#[derive(Default)]
+struct BlankLines {
+    is_at_line_start: bool,
+}
+
+impl BlankLines {
+    /// Returns the length of `input` up to the end of its first blank line. The next input must continue from there.
+    fn find(&mut self, input: &[u8]) -> Option<usize> {
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'\n', input) {
+            if std::mem::replace(&mut self.is_at_line_start, true)
+                && matches!(input[start..end], [] | [b'\r'])
+            {
+                return Some(end + 1);
+            }
+            start = end + 1;
+        }
+        self.is_at_line_start &= matches!(input[start..], [] | [b'\r']);
+        None
+    }
+}
+
+/// Lets actix see one request at a time.
 ///
-/// actix reads and parses pipelined requests while an earlier one is in progress, and their memory is not charged
-/// to any budget. Therefore, only the body of a request may be read while it is being served. Between requests,
-/// input is read in small steps.
+/// actix would parse pipelined requests while an earlier one is in progress. Their memory is not charged to
+/// any budget, and it frames each response by the last request that it has parsed, including its `Connection:
+/// close`. Therefore, input stops after each blank line until actix has parsed it, and only its body may be
+/// read while a request is served.
 #[derive(Default)]
 pub struct ReadAhead {
     /// Bytes that may still be read.
     allowance: AtomicUsize,
+    /// Whether the allowance is the rest of a body of known length.
+    is_in_sized_body: AtomicBool,
     serving: AtomicBool,
+    is_closing: AtomicBool,
     at_end: AtomicBool,
     has_download: AtomicBool,
     paused: AtomicWaker,
@@ -172,14 +249,24 @@ impl ReadAhead {
     /// Starts serving a request whose body has `content_length` bytes.
     pub fn begin_request(self: &Arc<ReadAhead>, content_length: usize) -> ServingGuard {
         self.serving.store(true, Relaxed);
-        // Allow one extra byte, so that the socket is still polled and a connection reset is detected.
-        self.allow(content_length.saturating_add(1));
+        self.allow(content_length, true);
         ServingGuard(Arc::clone(self))
     }
 
-    /// Allows the next slice of a body of unknown length to be read.
+    /// Allows the next slice of a body of unknown length to be read, once the last one has been.
     pub fn allow_more_body(&self) {
-        self.allow(BODY_STEP);
+        if self.allowance.load(Relaxed) == 0 {
+            self.allow(BODY_STEP, false);
+        }
+    }
+
+    /// Notes that the request that is being served is the last one of the connection.
+    pub fn close(&self) {
+        self.is_closing.store(true, Relaxed);
+    }
+
+    pub fn is_closing(&self) -> bool {
+        self.is_closing.load(Relaxed)
     }
 
     /// Gives the client [`DOWNLOAD_TIMEOUT_MS`] to accept output, from now on. The kernel cannot tell a
@@ -194,25 +281,9 @@ impl ReadAhead {
         self.at_end.load(Relaxed)
     }
 
-    /// Polls for the number of bytes that may be read now, which is always at least one.
-    fn poll_allowance(&self, context: &Context<'_>) -> Poll<usize> {
-        match self.allowance.load(Relaxed) {
-            0 => self.paused.register(context.waker()),
-            allowance => return Poll::Ready(allowance),
-        }
-        if !self.serving.load(Relaxed) {
-            self.allow(HEAD_STEP);
-        }
-        Poll::Pending
-    }
-
-    /// Records that `bytes` of the allowance were read.
-    fn consume(&self, bytes: usize) {
-        self.allowance.store(self.allowance.load(Relaxed) - bytes, Relaxed);
-    }
-
-    fn allow(&self, bytes: usize) {
+    fn allow(&self, bytes: usize, is_in_sized_body: bool) {
         self.allowance.store(bytes, Relaxed);
+        self.is_in_sized_body.store(is_in_sized_body, Relaxed);
         self.paused.wake();
     }
 }
@@ -220,8 +291,9 @@ impl ReadAhead {
 impl Drop for ServingGuard {
     fn drop(&mut self) {
         self.0.serving.store(false, Relaxed);
-        // Keep a larger allowance if there is one, so that actix can read and discard the rest of a rejected
-        // body.
-        self.0.allow(self.0.allowance.load(Relaxed).max(HEAD_STEP));
+        // What is left lets actix read and discard the rest of a rejected body.
+        if self.0.allowance.load(Relaxed) == 0 {
+            self.0.allow(HEAD_STEP, false);
+        }
     }
 }

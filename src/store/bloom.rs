@@ -17,18 +17,19 @@ use std::sync::atomic::{
     fence,
 };
 
-/// Capacity of the first layer, in rows. Each further layer is [`GROWTH_FACTOR`] times larger.
+/// Capacity of the first layer, in rows. Each further layer is [`GROWTH_FACTOR`] times larger. A smaller factor
+/// would waste less of the last layer, but a lookup costs a memory access for each.
 const INITIAL_CAPACITY: usize = 1 << 16;
-const GROWTH_FACTOR: usize = 8;
+const GROWTH_FACTOR: usize = 4;
 const ROWS_PER_WORD: usize = 4;
 /// All bits of a row are in the same word, so a lookup costs one memory access per layer.
 const BITS_PER_ROW: u32 = 5;
 
-/// A set of rows with no false negatives and a false-positive rate below 2%.
+/// A set of rows with no false negatives and a false-positive rate of 0.5% for each full layer.
 pub(crate) struct BloomFilter {
-    layers: [OnceLock<Layer>; 5],
-    /// Maximum size of a layer, in bytes.
-    max_layer_bytes: usize,
+    layers: [OnceLock<Layer>; 8],
+    /// Maximum size of all layers, in bytes.
+    max_bytes: usize,
     hasher: RandomState,
     /// Whether all existing rows have been inserted.
     complete: AtomicBool,
@@ -44,12 +45,12 @@ struct Layer {
 }
 
 impl BloomFilter {
-    /// Creates an empty filter whose layers take at most `max_layer_bytes` each. It does not report any row as
+    /// Creates an empty filter that takes at most `max_bytes`. It does not report any row as
     /// absent until [`BloomFilter::mark_complete`] is called.
-    pub(crate) fn new(max_layer_bytes: usize) -> BloomFilter {
+    pub(crate) fn new(max_bytes: usize) -> BloomFilter {
         BloomFilter {
             layers: Default::default(),
-            max_layer_bytes,
+            max_bytes,
             hasher: RandomState::default(),
             complete: AtomicBool::default(),
             full: AtomicBool::default(),
@@ -86,17 +87,21 @@ impl BloomFilter {
         self.full.load(Relaxed)
     }
 
-    /// Inserts a row. Must be called before the row becomes visible to readers.
-    pub(crate) fn insert(&self, row: &[u8]) {
+    /// Inserts a row, and returns whether the filter had it already. Must be called before the row becomes visible
+    /// to readers.
+    pub(crate) fn insert(&self, row: &[u8]) -> bool {
         let hash = self.hasher.hash_one(row);
-        if self.is_full() || self.layers().any(|layer| layer.may_contain(hash)) {
-            return;
+        let was_present = self.layers().any(|layer| layer.may_contain(hash));
+        if was_present || self.is_full() {
+            return was_present;
         }
+        let mut free_words = self.max_bytes / size_of::<u64>();
         for (number, cell) in (0..).zip(&self.layers) {
-            let words = INITIAL_CAPACITY / ROWS_PER_WORD * GROWTH_FACTOR.pow(number);
-            if size_of::<u64>() * words > self.max_layer_bytes {
+            let words = free_words.min(INITIAL_CAPACITY / ROWS_PER_WORD * GROWTH_FACTOR.pow(number));
+            if words == 0 {
                 break;
             }
+            free_words -= words;
             let new = || Layer {
                 words: std::iter::repeat_with(AtomicU64::default).take(words).collect(),
                 rows: AtomicUsize::default(),
@@ -105,10 +110,11 @@ impl BloomFilter {
             if layer.rows.load(Relaxed) < ROWS_PER_WORD * words {
                 layer.rows.fetch_add(1, Relaxed);
                 layer.word(hash).fetch_or(mask(hash), Relaxed);
-                return;
+                return false;
             }
         }
         self.full.store(true, Relaxed);
+        false
     }
 
     /// Returns `true` only if `row` has not been inserted since the filter was created or cleared.
@@ -131,7 +137,7 @@ impl BloomFilter {
 impl Layer {
     fn word(&self, hash: u64) -> &AtomicU64 {
         // The upper half of the hash selects the word; the lower half selects the bits.
-        &self.words[(hash >> 32) as usize % self.words.len()]
+        &self.words[(((hash >> 32) * self.words.len() as u64) >> 32) as usize]
     }
 
     fn may_contain(&self, hash: u64) -> bool {
@@ -164,7 +170,7 @@ mod tests {
         let false_positives =
             (rows..2 * rows).filter(|number| !filter.is_definitely_absent(&row(*number))).count();
         assert!(false_positives < rows / 50, "{false_positives} false positives in {rows} lookups");
-        (rows..).take_while(|_| !filter.is_full()).for_each(|number| filter.insert(&row(number)));
+        (rows..).take_while(|_| !filter.is_full()).for_each(|number| _ = filter.insert(&row(number)));
         assert!(!filter.is_definitely_absent(b"other"), "a full filter reported a row as absent");
     }
 }

@@ -15,8 +15,8 @@ pub(super) fn io_error(action: &str, path: &Path, cause: io::Error) -> Error {
 }
 
 /// The hint attached to errors about a corrupt data directory.
-pub const CORRUPTION_HINT: &str = "do not modify the data directory; replace the worker with \
-    `catstore worker PORT --replace IDX`, or see docs/operations/back-up.md for how to restore a backup";
+pub const CORRUPTION_HINT: &str =
+    "do not modify the data directory; a node that stops for this reason prints the remedy for its role";
 
 /// Returns an error that reports corruption in `path`.
 pub(super) fn corruption_error(path: &Path, reason: impl std::fmt::Display) -> Error {

@@ -1,4 +1,4 @@
-//! Garbage collection and repair of the value log.
+//! Garbage collection of the value log.
 //!
 //! The collector scans the index to count the live bytes in each file and deletes files that have none. If the
 //! remaining garbage exceeds 70% of the live bytes, it *relocates* the live values of the sparsest files to a
@@ -11,12 +11,11 @@
 //! new copy is synced, and a file is deleted only after the updates that removed all references to it have been
 //! flushed.
 
-use super::record;
-use super::record::ValuePointer;
+use super::record::{self, ValuePointer, is_segment};
 use super::runs::{MAX_SMALL_VALUE, MAX_TRACKED_VALUES, MIN_SHARED_SIZE, RunWriter, SORT_BYTES, StoredValue};
 use super::state::{State, WriteBatch, scan_kinds};
-use super::value_log::{GcScan, is_segment};
-use crate::error::{Error, ErrorCode, Result};
+use super::value_log::{GcScan, ValueLog};
+use crate::error::Result;
 use crate::system::scale_to_memory;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -24,7 +23,7 @@ use std::ops::ControlFlow;
 /// Amount of garbage that is tolerated regardless of the amount of live data, in bytes.
 pub const GARBAGE_ALLOWANCE: u64 = 64 << 20;
 /// Maximum number of rows relocated in one batch.
-const MAX_BATCH_ROWS: usize = 1000;
+pub(super) const MAX_BATCH_ROWS: usize = 1000;
 /// Estimated memory overhead of a buffered row, in bytes.
 const ROW_OVERHEAD: usize = 96;
 /// Maximum total size, in bytes, of the rows that are buffered in order to read their values in disk order.
@@ -49,62 +48,8 @@ struct LiveValues {
 pub struct Relocation {
     /// The key of the row that points to the value.
     pub row: Vec<u8>,
-    from: ValuePointer,
-    to: ValuePointer,
-}
-
-/// Fetches a record from another replica. Takes the row key and the local record, and returns the record with
-/// its value inline.
-pub type FetchFn<'a> = dyn FnMut(&[u8], &[u8]) -> Result<Vec<u8>> + 'a;
-
-/// Replaces corrupt values with copies obtained through `fetch`, and returns how many were rewritten. A value
-/// that `fetch` cannot supply is marked unrecoverable.
-///
-/// # Errors
-///
-/// Storage errors and errors from `relocate`.
-pub fn repair(state: &dyn State, relocate: &mut RelocateFn<'_>, fetch: &mut FetchFn<'_>) -> Result<usize> {
-    let values = state.value_log();
-    let mut relocations = Vec::new();
-    let mut writer = values.writer();
-    for row in values.rows_to_repair().into_iter().take(MAX_BATCH_ROWS) {
-        let _pin = values.pin();
-        let local = state.get(&row)?;
-        let corrupt = local.as_ref().filter(|local| values.resolve(&row, local).is_err());
-        let Some((local, (from, ..))) =
-            corrupt.and_then(|local| Some((local, record::decode_pointer(local)?)))
-        else {
-            // The row was overwritten, deleted or repaired after it was queued.
-            values.finish_repair(&row, None);
-            continue;
-        };
-        let fetched = fetch(&row, local).and_then(|fetched| {
-            if record::is_same_record(local, &fetched) {
-                Ok(fetched)
-            } else {
-                Err(Error::new(ErrorCode::Conflict, "the other replicas have a different value"))
-            }
-        });
-        match fetched {
-            Ok(fetched) => match record::decode_pointer(&writer.separate(&row, &fetched)?) {
-                Some((to, ..)) => relocations.push(Relocation { row, from, to }),
-                None => values.finish_repair(&row, None),
-            },
-            Err(error) => values.finish_repair(&row, Some(error.detail().to_owned())),
-        }
-    }
-    let rows: Vec<Vec<u8>> = relocations.iter().map(|relocation| relocation.row.clone()).collect();
-    if !rows.is_empty() {
-        writer.sync()?;
-        // Commit only after the rows point to the new file, or a concurrent GC would consider it garbage.
-        let relocated = relocate(relocations);
-        writer.commit();
-        relocated?;
-        for row in &rows {
-            values.finish_repair(row, None);
-        }
-    }
-    Ok(rows.len())
+    pub(super) from: ValuePointer,
+    pub(super) to: ValuePointer,
 }
 
 /// Applies relocations to the rows that still hold the old pointer. The update must run on the thread that
@@ -129,6 +74,17 @@ pub struct GcOptions {
     pub copy_budget: u64,
 }
 
+/// Returns how many bytes of garbage may stay beside `live` bytes.
+fn allowed_garbage(live: u64, allowance: u64, low_disk_space: bool) -> u64 {
+    allowance + if low_disk_space { live / 5 } else { live / 10 * 7 }
+}
+
+/// Returns whether the last scan has left more garbage than a smaller `allowance` permits.
+pub fn has_left_too_much(values: &ValueLog, allowance: u64) -> bool {
+    let GcScan { total, live, .. } = values.last_gc_scan();
+    total > live + allowed_garbage(live, allowance, false)
+}
+
 /// Collects garbage until little is left or `stopped` returns `true`. Returns whether an index scan found
 /// files to delete.
 ///
@@ -148,8 +104,7 @@ pub fn collect(
     relocate: &mut RelocateFn<'_>,
     stopped: &dyn Fn() -> bool,
 ) -> Result<bool> {
-    let allowed_garbage =
-        |live: u64| garbage_allowance + if low_disk_space { live / 5 } else { live / 10 * 7 };
+    let allowed_garbage = |live: u64| allowed_garbage(live, garbage_allowance, low_disk_space);
     let mut reclaimed = false;
     loop {
         let values = state.value_log();

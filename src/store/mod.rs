@@ -107,6 +107,7 @@
 //! The simulator runs the real log on an in-memory disk that loses unsynced writes, and replaces LevelDB with
 //! an in-memory state (`doubles`). One test suite covers both implementations.
 
+mod block_sums;
 pub mod disk;
 #[cfg(feature = "internals")]
 pub mod doubles;
@@ -124,8 +125,10 @@ pub mod leveldb;
 pub mod log;
 pub mod memtable;
 pub mod page_cache;
+mod pins;
 pub mod prefetch;
 pub mod record;
+pub mod repair;
 mod runs;
 pub mod scratch;
 pub mod state;

@@ -54,6 +54,14 @@ pub struct ValuePointer {
     pub offset: u32,
 }
 
+/// The lowest [`ValuePointer::file`] of a value file. Lower numbers denote log segments.
+pub(super) const VALUE_FILE_BASE: u32 = 1 << 31;
+
+/// Returns whether `file` is the number of a log segment, as opposed to a value file.
+pub(super) fn is_segment(file: u32) -> bool {
+    file < VALUE_FILE_BASE
+}
+
 /// The data type of a key. The discriminant is the tag in the record header.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]

@@ -6,6 +6,7 @@ use super::record::Record;
 use super::value_log::ValueLog;
 use crate::error::Result;
 use bytes::Bytes;
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -100,6 +101,51 @@ fn collect_keys(scan: impl FnOnce(&mut Visitor<'_>) -> Result<()>, limit: usize)
     Ok(rows)
 }
 
+/// All rows of a [table](keys::guard) of members, in one buffer.
+pub struct SmallTable(Bytes);
+
+impl SmallTable {
+    /// Enough for the largest hash that Redis keeps as a listpack, with names and values of the usual size.
+    const MAX_ROWS: usize = 512;
+    const MAX_BYTES: usize = 64 << 10;
+
+    /// Returns the input of [`SmallTable::decode`] for the rows of `scan`. It is empty if they are too many.
+    pub(super) fn encode(scan: impl FnOnce(&mut Visitor<'_>) -> Result<()>) -> Result<Vec<u8>> {
+        let mut encoded = vec![0];
+        let mut rows = 0;
+        scan(&mut |row, value| {
+            rows += 1;
+            if rows > Self::MAX_ROWS || encoded.len() + row.len() + value.len() > Self::MAX_BYTES {
+                encoded.clear();
+                return ControlFlow::Break(());
+            }
+            for part in [row, value] {
+                encoded.extend_from_slice(&(part.len() as u16).to_le_bytes());
+                encoded.extend_from_slice(part);
+            }
+            ControlFlow::Continue(())
+        })?;
+        Ok(encoded)
+    }
+
+    pub(super) fn decode(encoded: Bytes) -> Option<SmallTable> {
+        (!encoded.is_empty()).then_some(SmallTable(encoded))
+    }
+
+    /// Visits the rows from `from` on.
+    pub(super) fn scan(&self, from: &[u8], visit: &mut Visitor<'_>) {
+        let mut rest = &self.0[1..];
+        let mut next_part = || {
+            let (length, after) = rest.split_first_chunk()?;
+            let (part, after) = after.split_at(u16::from_le_bytes(*length).into());
+            rest = after;
+            Some(part)
+        };
+        let rows = std::iter::from_fn(|| next_part().zip(next_part()));
+        let _ = rows.skip_while(|(row, _)| *row < from).try_for_each(|(row, value)| visit(row, value));
+    }
+}
+
 /// The disk usage of an index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiskUsage {
@@ -128,6 +174,11 @@ pub trait State: Send + Sync {
     /// Like `get`, but the result may share its memory with the row cache.
     fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
         Ok(self.get(row)?.map(Bytes::from))
+    }
+
+    /// Returns the table that the row `member` would belong to, if this state keeps such a table in memory.
+    fn small_table(&self, _member: &[u8]) -> Result<Option<SmallTable>> {
+        Ok(None)
     }
 
     /// Returns `true` only if `row` does not exist now. An older view may still have it. Never reads the disk.
@@ -240,6 +291,17 @@ pub trait View: Send + Sync {
         Ok(self.get(row)?.map(Bytes::from))
     }
 
+    /// Like [`ValueLog::resolve`], for the `stored` contents of a `row` of this view.
+    fn resolve<'a>(&self, row: &[u8], stored: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        self.value_log().resolve(row, stored)
+    }
+
+    /// Returns whether a read has met a corrupt value that no repair will bring back, because its row has changed
+    /// since the view was taken. Only a newer view gets past that row.
+    fn is_spoiled(&self) -> bool {
+        false
+    }
+
     /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
@@ -261,7 +323,7 @@ pub trait View: Send + Sync {
         if !record.meta.indirect {
             return Ok(Some(record));
         }
-        Record::decode_unverified(self.value_log().resolve(row, record.row())?.into_owned()).map(Some)
+        Record::decode_unverified(self.resolve(row, record.row())?.into_owned()).map(Some)
     }
 
     /// The value log. It stays pinned for the lifetime of the view, unless the view came from

@@ -5,7 +5,7 @@
 //! plain concatenations of values. The record in the index holds the file number, offset, length and checksum.
 //!
 //! A value that fails its checksum is never returned. Its row is queued ([`ValueLog::rows_to_repair`]), and
-//! the replica fetches a good copy from a peer.
+//! the replica [fetches](super::repair) a good copy from a peer.
 //!
 //! # Invariants
 //!
@@ -13,17 +13,20 @@
 //! - A file is deleted only when no flushed row references it and every reader that may have seen such a row
 //!   has finished ([`ValueLog::pin`]).
 
+use super::block_sums::{self, BLOCK_SIZE, BlockSums};
 use super::disk::{Disk, DiskFile, disk_error};
 use super::fs_util;
-use super::record::{self, ValuePointer};
+pub use super::pins::ValueLogPin;
+use super::pins::{NewestFiles, Pins};
+use super::record::{self, VALUE_FILE_BASE, ValuePointer, is_segment};
 use crate::error::{Error, ErrorCode, Result};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 
 /// Values larger than this many bytes are stored in the value log. Storing 1 KiB values inline would reduce
 /// write throughput by more than half.
@@ -31,14 +34,12 @@ pub const MAX_INLINE_SIZE: usize = 256;
 /// Size in bytes after which a new value file is started.
 const VALUE_FILE_SIZE: u32 = 64 << 20;
 /// Buffer size of [`ValueLog::read_range`], in bytes.
-const READ_BUFFER_SIZE: usize = 64 << 10;
+const READ_BUFFER_SIZE: usize = 16 * BLOCK_SIZE;
 /// The cached file handles take at most one in this many of the process's file descriptors. A job in key order reads
 /// from every sorted run at once, and the kernel keeps its state of readahead with the handle.
 const DESCRIPTOR_SHARE: usize = 8;
 /// Maximum number of corrupt values that are tracked for repair.
 const MAX_TRACKED_CORRUPTIONS: usize = 10_000;
-/// The lowest file number of a value file. Lower numbers denote log segments.
-const VALUE_FILE_BASE: u32 = 1 << 31;
 
 /// Reads separated values and manages the lifetime of the files that hold them.
 pub struct ValueLog {
@@ -49,10 +50,11 @@ pub struct ValueLog {
     max_open_files: usize,
     /// See [`ValueLog::set_room_for_runs`].
     room_for_runs: AtomicU64,
-    files: Arc<Mutex<Files>>,
-    epoch: RwLock<Arc<Epoch>>,
+    files: Mutex<Files>,
+    pins: Arc<Mutex<Pins>>,
     /// Maps each row with a corrupt value to `None` while its repair is pending, or to the failure reason.
     rows_to_repair: Mutex<BTreeMap<Vec<u8>, Option<String>>>,
+    block_sums: BlockSums,
 }
 
 #[derive(Default)]
@@ -64,8 +66,6 @@ struct Files {
     uncommitted: BTreeSet<u32>,
     /// Files that no row references and that have not been deleted yet.
     retired: BTreeSet<u32>,
-    /// The retired files that no reader can access anymore.
-    unpinned: BTreeSet<u32>,
     /// See [`ValueLog::install_count`].
     installs: u64,
     /// The first segment that [`ValueLog::retire_unreferenced`] has not looked at. It starts with the first
@@ -86,23 +86,6 @@ pub(super) struct GcScan {
     pub in_segments: u64,
 }
 
-/// Epoch-based reclamation of files. Readers pin the current epoch, and the files retired in an epoch can be
-/// deleted once it is dropped. Each epoch keeps its successor alive, so a pin also protects files retired
-/// later.
-struct Epoch {
-    files: Arc<Mutex<Files>>,
-    dead: Mutex<Vec<u32>>,
-    next: OnceLock<Arc<Epoch>>,
-}
-
-/// A guard that prevents the deletion of all files that were live when the guard was created.
-pub struct ValueLogPin(#[expect(dead_code, reason = "held only to keep the epoch alive")] Arc<Epoch>);
-
-/// Returns whether `file` is the number of a log segment, as opposed to a value file.
-pub(super) fn is_segment(file: u32) -> bool {
-    file < VALUE_FILE_BASE
-}
-
 /// Returns the name of a segment or value file.
 fn file_name(number: u32) -> String {
     match number.checked_sub(VALUE_FILE_BASE) {
@@ -118,19 +101,6 @@ fn parse_file_name(name: &str) -> Option<u32> {
     number(".values").map(|number| number + VALUE_FILE_BASE).or_else(|| number(".log"))
 }
 
-impl Epoch {
-    fn new(files: Arc<Mutex<Files>>) -> Arc<Epoch> {
-        Arc::new(Epoch { files, dead: Mutex::default(), next: OnceLock::new() })
-    }
-}
-
-impl Drop for Epoch {
-    /// Performs no I/O, because the last pin is usually released by the replica thread or a network thread.
-    fn drop(&mut self) {
-        self.files.lock().unpinned.extend(self.dead.get_mut().drain(..));
-    }
-}
-
 impl ValueLog {
     /// Opens the value log on `disk`. `segment_size` is the Raft log's segment size, and values of up to
     /// `max_inline_size` stay in the index; both are in bytes.
@@ -140,8 +110,7 @@ impl ValueLog {
         let next = numbers().max().unwrap_or_default().max(VALUE_FILE_BASE) + 1;
         let first_unchecked_segment =
             numbers().filter(|number| *number < VALUE_FILE_BASE).max().unwrap_or_default() + 1;
-        let files = Arc::new(Mutex::new(Files { next, first_unchecked_segment, ..Files::default() }));
-        let epoch = Epoch::new(files.clone());
+        let files = Mutex::new(Files { next, first_unchecked_segment, ..Files::default() });
         Ok(ValueLog {
             disk,
             max_inline_size,
@@ -149,14 +118,23 @@ impl ValueLog {
             max_open_files: crate::system::open_file_limit() / DESCRIPTOR_SHARE,
             room_for_runs: AtomicU64::new(u64::MAX),
             files,
-            epoch: RwLock::new(epoch),
+            pins: Arc::default(),
             rows_to_repair: Mutex::default(),
+            block_sums: BlockSums::new(),
         })
     }
 
     /// Prevents the current files from being deleted until the guard is dropped.
     pub fn pin(&self) -> ValueLogPin {
-        ValueLogPin(self.epoch.read().clone())
+        ValueLogPin::new(&self.pins)
+    }
+
+    /// Lets the present views release the files that are created from now on. `newest_segment` is the last one that has
+    /// entries, so this must run on the thread that appends them.
+    pub fn limit_pins_of_views(&self, newest_segment: u32) {
+        // A view that is taken meanwhile waits for this lock, before its pin can be limited.
+        let mut pins = self.pins.lock();
+        pins.limit_views(NewestFiles { segment: newest_segment, value_file: self.files.lock().next - 1 });
     }
 
     /// Converts an indirect record to the inline format by reading and verifying its value. Any other row is
@@ -194,25 +172,42 @@ impl ValueLog {
         fs_util::corruption_error(&self.disk.path(&file_name(pointer.file)), reason)
     }
 
-    /// Reads `range` of a separated value, streaming the entire value through a small buffer to verify its
-    /// checksum. The caller must hold a [`ValueLogPin`] taken before the row was read.
+    /// Reads `range` of a separated value. The caller must hold a [`ValueLogPin`] taken before the row was read.
     ///
-    /// Returns `None` if the record is not indirect or the checksum does not match. The caller should then
-    /// fall back to [`ValueLog::resolve`], which reports the corruption.
-    pub fn read_range(&self, row: &[u8], value: &[u8], range: &Range<usize>) -> Result<Option<Vec<u8>>> {
-        let Some((pointer, _, length)) = record::row_pointer(row, value) else { return Ok(None) };
+    /// Returns `None` if the record is not indirect, or the range cannot be read and verified. The caller should then
+    /// fall back to [`ValueLog::resolve`], which reports the cause.
+    pub fn read_range(&self, row: &[u8], value: &[u8], range: &Range<usize>) -> Option<Vec<u8>> {
+        let (pointer, _, length) =
+            record::row_pointer(row, value).filter(|(.., length)| range.end <= *length)?;
+        let stored = record::stored_checksum(value)?;
+        let at = |start: usize| ValuePointer { offset: pointer.offset + start as u32, ..pointer };
+        if let Some(sums) = self.block_sums.get((pointer, stored)) {
+            let blocks = block_sums::blocks_around(range, length);
+            let mut bytes = Vec::with_capacity(blocks.len());
+            self.read(at(blocks.start), blocks.len(), &mut bytes).ok()?;
+            let expected = sums.get(blocks.start / BLOCK_SIZE..blocks.end.div_ceil(BLOCK_SIZE))?;
+            let is_intact = block_sums::sums_of(&bytes).eq(expected.iter().copied());
+            return is_intact.then(|| bytes[range.start - blocks.start..][..range.len()].to_vec());
+        }
+
+        // Stream the whole value through a small buffer.
         let mut checksum = crc32fast::Hasher::new();
+        let mut sums = Vec::with_capacity(length.div_ceil(BLOCK_SIZE));
         let mut output = Vec::with_capacity(range.len());
         let mut bytes = Vec::with_capacity(READ_BUFFER_SIZE.min(length));
         for start in (0..length).step_by(READ_BUFFER_SIZE) {
             bytes.clear();
-            let pointer = ValuePointer { offset: pointer.offset + start as u32, ..pointer };
-            self.read(pointer, READ_BUFFER_SIZE.min(length - start), &mut bytes)?;
+            self.read(at(start), READ_BUFFER_SIZE.min(length - start), &mut bytes).ok()?;
             checksum.update(&bytes);
+            sums.extend(block_sums::sums_of(&bytes));
             let within = |at: usize| at.saturating_sub(start).min(bytes.len());
             output.extend_from_slice(&bytes[within(range.start)..within(range.end)]);
         }
-        Ok((record::stored_checksum(value) == Some(checksum.finalize())).then_some(output))
+        if checksum.finalize() != stored {
+            return None;
+        }
+        self.block_sums.insert((pointer, stored), sums);
+        Some(output)
     }
 
     fn queue_repair(&self, row: &[u8], error: &Error) -> Error {
@@ -223,7 +218,10 @@ impl ValueLog {
                 Some("too many other values are awaiting repair".to_owned())
             }
             None => {
-                log::error!("corrupt value queued for repair from another replica: {}", error.detail());
+                // Its neighbors would fill the log.
+                if repairs.values().all(Option::is_some) {
+                    log::error!("corrupt value queued for repair from another replica: {}", error.detail());
+                }
                 repairs.insert(row.to_vec(), None);
                 None
             }
@@ -414,26 +412,19 @@ impl ValueLog {
     /// These files must not be referenced by any row, either in memory or on disk.
     pub(super) fn retire(&self, dead: Vec<u32>) {
         self.files.lock().retired.extend(&dead);
-        let mut epoch = self.epoch.write();
-        let next = Epoch::new(self.files.clone());
-        *epoch.dead.lock() = dead;
-        // This cannot fail because `next` is set only here, under the write lock.
-        let _ = epoch.next.set(next.clone());
-        let before = std::mem::replace(&mut *epoch, next);
-        drop(epoch);
-        drop(before);
+        self.pins.lock().retire(&dead);
     }
 
     /// Whether [`ValueLog::delete_unpinned`] has any work to do.
     pub fn has_unpinned_files(&self) -> bool {
-        !self.files.lock().unpinned.is_empty()
+        self.pins.lock().first_unpinned().is_some()
     }
 
     /// Deletes or recycles the retired files that are no longer pinned, until `stopped` returns `true`. This can take
     /// seconds. Any files that remain when the store is closed are found by GC after the next startup.
     pub fn delete_unpinned(&self, stopped: &dyn Fn() -> bool) {
         while !stopped() {
-            let Some(number) = self.files.lock().unpinned.pop_first() else { return };
+            let Some(number) = self.pins.lock().take_unpinned() else { return };
             let name = file_name(number);
             // A cached handle would keep the space allocated. Close it without holding the lock.
             let handle = self.files.lock().open.remove(&number);
@@ -611,6 +602,35 @@ mod tests {
 
     fn record(value: &[u8]) -> Vec<u8> {
         encode(&Meta { checksum: checksum(value), ..Meta::default() }, value)
+    }
+
+    #[test]
+    fn range_is_verified_without_the_rest_of_its_value() {
+        use std::os::unix::fs::FileExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let disk = Arc::new(crate::store::disk::SystemDisk::new(dir.path()));
+        let values = Arc::new(ValueLog::new(disk, 4 << 10, 64).unwrap());
+        let mut random = SeededRng::new(1);
+        let value = Vec::from_iter((0..READ_BUFFER_SIZE + 5000).map(|_| random.next_u64() as u8));
+        let row = keys::record(b"key");
+        let mut writer = values.writer();
+        let [read, unread] = [(); 2].map(|()| writer.separate(&row, &record(&value)).unwrap().into_owned());
+        writer.sync().unwrap();
+        assert_eq!(values.read_range(&row, &read, &(1..3)).unwrap(), value[1..3]);
+
+        let damaged = 3 * BLOCK_SIZE + 7;
+        let path = dir.path().join(file_name(VALUE_FILE_BASE + 1));
+        let file = std::fs::File::options().write(true).open(path).unwrap();
+        for offset in [damaged, value.len() + damaged] {
+            file.write_all_at(&[!value[damaged]], offset as u64).unwrap();
+        }
+        assert_eq!(values.read_range(&row, &unread, &(1..3)), None);
+        for _ in 0..300 {
+            let start = random.up_to(value.len() - 1);
+            let range = start..value.len().min(start + 1 + random.up_to(2 * BLOCK_SIZE));
+            let is_intact = range.end <= 3 * BLOCK_SIZE || range.start >= 4 * BLOCK_SIZE;
+            assert_eq!(values.read_range(&row, &read, &range).as_deref(), is_intact.then(|| &value[range]));
+        }
     }
 
     /// A deliberately injected bug that the simulation must detect.

@@ -167,14 +167,13 @@ impl ArchiveEntry {
 }
 
 /// Writes an archive. Values are written through the [`Write`] implementation.
-pub struct ArchiveWriter<W: Write> {
-    /// The underlying writer.
-    pub writer: W,
+pub struct ArchiveWriter<'a> {
+    pub writer: &'a mut dyn Write,
     /// Totals of everything written so far.
-    pub index: ArchiveIndex,
+    pub index: &'a mut ArchiveIndex,
 }
 
-impl<W: Write> Write for ArchiveWriter<W> {
+impl Write for ArchiveWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.index.crc32 = extend_crc(self.index.crc32, bytes);
         self.writer.write_all(bytes).map(|()| bytes.len())
@@ -232,7 +231,7 @@ impl ArchiveIndex {
     }
 }
 
-impl<W: Write> ArchiveWriter<W> {
+impl ArchiveWriter<'_> {
     /// Writes the entries before the keys.
     pub fn write_origin(&mut self, origin: &Origin, databases: &ArchivedDatabases) -> io::Result<()> {
         let second = to_blocks(databases)?;
@@ -278,7 +277,7 @@ impl<W: Write> ArchiveWriter<W> {
             (PAX_CHECKSUM, &checksum),
         ];
         let present = records.iter().filter(|(_, text)| !text.is_empty());
-        let mut pax = Builder::new(Vec::new());
+        let mut pax = Builder::new(Vec::with_capacity(4 * BLOCK_LEN));
         pax.append_pax_extensions(present.map(|(name, text)| (*name, text.as_bytes())))?;
         self.write_all(pax.get_ref())?;
         self.write_header(&name, entry.size, entry.modified_secs)
@@ -304,10 +303,10 @@ impl<W: Write> ArchiveWriter<W> {
         self.write_all(&[0; 512][..(size.next_multiple_of(512) - size) as usize])
     }
 
-    /// Writes the index and returns the underlying writer.
-    pub fn finish(mut self, modified: u64) -> io::Result<W> {
+    /// Writes the index.
+    pub fn finish(mut self, modified: u64) -> io::Result<()> {
         self.write_header(INDEX_NAME, 512, modified)?;
-        self.writer.write_all(&self.index.trailer()).map(|()| self.writer)
+        self.writer.write_all(&self.index.trailer())
     }
 }
 
@@ -631,7 +630,8 @@ mod tests {
     use proptest::prelude::*;
 
     fn archive(entries: &[(ArchiveEntry, Vec<u8>)]) -> Vec<u8> {
-        let mut archive = ArchiveWriter { writer: Vec::new(), index: ArchiveIndex::default() };
+        let mut bytes = Vec::new();
+        let mut archive = ArchiveWriter { writer: &mut bytes, index: &mut ArchiveIndex::default() };
         archive
             .write_origin(
                 &Origin { cluster: "cats".to_owned(), time: 86_400_000 },
@@ -643,7 +643,8 @@ mod tests {
             archive.write_all(value).unwrap();
             archive.end_entry(entry.size).unwrap();
         }
-        archive.finish(0).unwrap()
+        archive.finish(0).unwrap();
+        bytes
     }
 
     fn read_all(archive: &[u8]) -> Result<Vec<(ArchiveEntry, Vec<u8>)>> {
@@ -757,8 +758,23 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(bytes: Vec<u8>) {
-            let _ = read_all(&bytes);
+        fn an_edited_archive_is_refused_or_reads_the_same(
+            (from, to) in any::<(prop::sample::Index, prop::sample::Index)>(),
+            // Edits of whole blocks keep the headers of the other entries in their places.
+            unit in prop::sample::select(&[1, 512][..]),
+            (removed, copied) in (0..4usize, 0..4usize),
+        ) {
+            let intact = archive(&sample_entries());
+            let span = |at: prop::sample::Index, count: usize| {
+                let start = at.index(intact.len() / unit) * unit;
+                start..intact.len().min(start + count * unit)
+            };
+            let mut edited = intact.clone();
+            edited.splice(span(to, removed), intact[span(from, copied)].iter().copied());
+            match read_all(&edited) {
+                Ok(entries) => prop_assert!(entries == sample_entries()),
+                Err(error) => prop_assert!(edited != intact && error.code() == ErrorCode::Corrupt, "{error}"),
+            }
         }
     }
 }

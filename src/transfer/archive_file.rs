@@ -2,12 +2,13 @@
 
 use super::archive::{self, ArchiveEntry, ArchiveReader, ArchivedDatabases, EntryReader, Origin, read_error};
 use super::restore::{BackupReader, Outline, Sink};
-use super::volume::copy_to_temporary_file;
+use super::temp_file::{TempFile, cannot_keep};
 use crate::api::slots::split_database;
 use crate::api::{CollectionPage, KeyType};
 use crate::encoding::text;
-use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::{Fragment, KeyInfo};
+use crate::error::Result;
+use crate::kv::dump::KeyInfo;
+use crate::kv::types::cursor::Fragment;
 use crate::store::record::CHUNK_SIZE;
 use indicatif::ProgressBar;
 use std::cell::RefCell;
@@ -74,9 +75,8 @@ impl BackupReader for ArchiveFile {
 
     fn preview(&mut self, sink: &mut Sink<'_>) -> Result<()> {
         if self.length.is_none() {
-            self.rest = copy_to_temporary_file(&self.rest).map_err(|error| {
-                Error::new(ErrorCode::Io, "cannot keep the archive in $TMPDIR, to see what it would replace")
-                    .cause(error)
+            self.rest = TempFile::copy_of(&self.rest).map_err(|error| {
+                cannot_keep("the archive, to see what it would replace,", error)
                     .hint("restore it from a file, or pass --if-absent or --yes")
             })?;
         }

@@ -3,17 +3,17 @@
 //! Keys are in their stored form, and may belong to any groups. Times are Unix milliseconds on the cluster's
 //! clock. Results are in the order of the inputs.
 
-use super::loader::{self, ELEMENT_WEIGHT, Incoming, LOAD_WEIGHT, Loader, Omission, encode};
+use super::loader::{self, ELEMENT_WEIGHT, Incoming, LOAD_WEIGHT, Loader, Omission};
+use super::requests::{self, encode, malformed_reply};
 use crate::api::slots::slot;
 use crate::api::{Item, KeyType};
 use crate::client::Client;
-use crate::encoding::codec;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{ErrorCode, Result};
 use crate::kv::Expiry;
 use crate::kv::UndoTag;
 use crate::kv::dump::KeyInfo;
 use crate::kv::dump::load::LoadStep;
-use crate::kv::dump::state::Fragments;
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::items::Element;
 use crate::kv::types::undo::{Answer, ElementState, Guard, KeyState, Question};
 use std::collections::{BTreeMap, VecDeque};
@@ -50,15 +50,17 @@ fn ask(client: &Client, questions: Vec<(&[u8], Question)>) -> Result<Vec<Option<
     for questions in by_group(client, questions, |(key, _)| slot(key)) {
         let mut open = VecDeque::from(questions);
         let mut limit = MAX_QUESTIONS;
-        while let Some(&(_, (first_key, _))) = open.front() {
-            let mut load = Vec::new();
+        while !open.is_empty() {
+            let mut asked = Vec::new();
+            let mut bytes = 0;
             for (_, (key, question)) in open.iter().take(limit) {
-                encode(&LoadStep::Inspect(key.to_vec().into(), question.clone()), &mut load);
-                if load.len() >= LOAD_WEIGHT {
+                asked.push((*key, question.clone()));
+                bytes += key.len() + if let Question::Element(name) = question { name.len() } else { 0 };
+                if bytes >= LOAD_WEIGHT {
                     break;
                 }
             }
-            let reply = match client.load(Some(first_key), &load, None) {
+            let received = match requests::inspect(client, &asked) {
                 Err(error)
                     if limit > 1
                         && matches!(error.code(), ErrorCode::CrossSlot | ErrorCode::RequestTooLarge) =>
@@ -67,14 +69,10 @@ fn ask(client: &Client, questions: Vec<(&[u8], Question)>) -> Result<Vec<Option<
                     limit /= 2;
                     continue;
                 }
-                reply => reply?,
+                received => received?,
             };
 
             // The group answers only as much as it can quickly, and one page of each value.
-            let received: Vec<Answer> = codec::decode(&reply.into()).map_err(|_| malformed_reply())?;
-            if received.is_empty() || received.len() > open.len() {
-                return Err(malformed_reply());
-            }
             limit = MAX_QUESTIONS.min(2 * received.len());
             let asked: Vec<_> = open.drain(..received.len()).collect();
             for ((index, (key, _)), answer) in asked.into_iter().zip(received) {
@@ -101,9 +99,8 @@ fn by_group<T>(client: &Client, inputs: Vec<T>, slot_of: impl Fn(&T) -> u16) -> 
     groups.into_values().collect()
 }
 
-fn malformed_reply() -> Error {
-    Error::new(ErrorCode::Io, "the node sent a malformed reply")
-}
+/// The fragments of one value, which are read on demand.
+pub type Fragments<'a> = Box<dyn Iterator<Item = Result<Fragment>> + 'a>;
 
 /// An action that takes effect only if its guard holds at that moment.
 pub struct Write<'a> {
@@ -172,6 +169,11 @@ impl<'a> Writer<'a> {
         Ok(Writer { loader: Loader::new(client, purpose)?, tag })
     }
 
+    /// Returns a writer for another thread of the same undo.
+    pub fn sibling(&self) -> Writer<'a> {
+        Writer { loader: self.loader.sibling(), tag: self.tag }
+    }
+
     /// Applies each of `writes` at most once, whatever becomes of the others. Those of one key are applied in order.
     ///
     /// # Errors
@@ -213,11 +215,11 @@ impl<'a> Writer<'a> {
         let Write { key, guard, action } = write;
         let select = |key_type| LoadStep::Select(key.clone().into(), key_type);
         let mut weight = ELEMENT_WEIGHT + 4 * key.len();
-        weight += match &guard {
+        weight += match guard.on_state() {
             Guard::Value(state) => state.bytes as usize,
             Guard::Element { name, .. } => name.len(),
             Guard::Lacks(_, names) => names.iter().map(|name| ELEMENT_WEIGHT + name.len()).sum(),
-            Guard::Absent | Guard::Version(_) | Guard::Deadline(_) => 0,
+            Guard::Absent | Guard::Version(_) | Guard::Deadline(_) | Guard::Unwithdrawn(..) => 0,
         };
         let mut is_staged = false;
         let mut load = Vec::new();
@@ -273,7 +275,7 @@ impl<'a> Writer<'a> {
             load.extend_from_slice(&write.load);
         }
         encode(&LoadStep::TagUndo(self.tag), &mut load);
-        let result = loader::await_space(|| self.loader.client.load(Some(&first.key), &load, None));
+        let result = loader::await_space(|| requests::write(self.loader.client, Some(&first.key), &load));
         if result.as_ref().is_err_and(|error| error.code() == ErrorCode::CrossSlot) {
             self.loader.client.cluster()?;
         }

@@ -13,11 +13,10 @@
 //! and a group refuses its writes once the group's version has reached that fence. B has raised every group
 //! by at least as much, so A fails.
 
-use super::loader::encode;
 use super::lock::persist;
+use super::requests::{describe_group, write_step};
 use crate::api::SlotSet;
 use crate::client::Client;
-use crate::encoding::codec;
 use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
@@ -35,9 +34,7 @@ pub fn describe(client: &Client, slots: &SlotSet) -> Result<Vec<GroupSummary>> {
     let mut groups = Vec::new();
     let mut missing = slots.clone();
     while let Some(slot) = first_slot(&missing) {
-        let reply = send(client, RestoreCommand::Describe { slot })?;
-        let group: GroupSummary = codec::decode(&reply.into())
-            .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))?;
+        let group = describe_group(client, slot)?;
         missing = missing.difference(&group.slots);
         groups.push(group);
     }
@@ -162,17 +159,11 @@ fn settle(
             return Ok(());
         }
         for slot in groups.iter().filter_map(|group| first_slot(&group.slots)) {
-            send(client, command(slot))?;
+            write_step(client, LoadStep::Restore(command(slot)))?;
         }
     }
 }
 
 fn first_slot(slots: &SlotSet) -> Option<u16> {
     slots.spans().first().map(|span| span.first)
-}
-
-fn send(client: &Client, command: RestoreCommand) -> Result<Vec<u8>> {
-    let mut load = Vec::new();
-    encode(&LoadStep::Restore(command), &mut load);
-    client.load(None, &load, None)
 }

@@ -1,11 +1,11 @@
 //! Reads and writes a cluster's libraries of functions.
 
-use super::loader::encode;
+use super::requests::{read_libraries, write_step};
 use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::error::{ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
-use crate::kv::libraries::{Catalog, LibraryOwner, decode};
+use crate::kv::libraries::{Catalog, LibraryOwner};
 use crate::kv::types::function::{Edit, Update};
 
 /// Returns the owner whose libraries correspond to those of a Redis server, if that server corresponds to
@@ -33,11 +33,9 @@ pub fn owner_for(client: &Client, database: Option<u8>) -> Result<LibraryOwner> 
 ///
 /// Fails if the cluster is unavailable.
 pub fn read(client: &Client, owner: LibraryOwner) -> Result<Catalog> {
-    let mut load = Vec::new();
-    encode(&LoadStep::ReadLibraries(owner), &mut load);
-    match client.load(None, &load, None) {
+    match read_libraries(client, owner) {
         Err(error) if error.code() == ErrorCode::Forbidden => Ok(Catalog::default()),
-        reply => decode(&reply?.into()),
+        read => read,
     }
 }
 
@@ -61,10 +59,8 @@ pub fn apply(
     edit: Edit,
     import: Option<u32>,
 ) -> Result<Option<String>> {
-    let mut load = Vec::new();
-    encode(&LoadStep::Libraries(Update { owner, edit, is_repeatable: true, import }), &mut load);
-    match client.load(None, &load, None) {
-        Ok(_) => Ok(None),
+    match write_step(client, LoadStep::Libraries(Update { owner, edit, is_repeatable: true, import })) {
+        Ok(()) => Ok(None),
         Err(error) if error.is_transient() => Err(error),
         Err(error) => Ok(Some(crate::encoding::text::sanitize(&error.summary()))),
     }

@@ -1,7 +1,7 @@
 //! Decides whether a key of a backup or of an import has expired.
 
 use crate::api::Item;
-use crate::kv::dump::Fragment;
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::items::Element;
 
 /// Follows the fragments of one value. It has expired if its TTL has passed, or the TTLs of all its fields.

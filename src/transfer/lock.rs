@@ -1,11 +1,11 @@
 //! Holds the [`Lock`] on some databases of a cluster.
 
-use super::loader::encode;
+use super::requests::{self, describe_locks, encode, key_in};
 use crate::access::Databases;
 use crate::api::slots::{DATABASE_COUNT, database_slot};
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::encoding::codec::{self, Blob};
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::types::lock::{GroupLocks, LockAction, LockCommand};
@@ -13,7 +13,8 @@ use crate::kv::{Lock, LockClaim};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long the cluster may be unavailable. Giving up costs the holder what it has spooled.
+/// How long the cluster may be unavailable. Giving up costs the holder what it has spooled. Its staging keys
+/// need not last that long, because nothing expires for the holder of a lock.
 const MAX_OUTAGE: Duration = Duration::from_secs(10 * 60);
 /// How often a transaction may time out although its group answers other requests.
 const MAX_TIMEOUTS: u32 = 3;
@@ -30,7 +31,7 @@ pub fn list(client: &Client) -> Result<GroupLocks> {
     let by_group: BTreeMap<_, u8> = (0..DATABASE_COUNT).map(|database| (owner(database), database)).collect();
     let mut all = GroupLocks::default();
     for database in by_group.into_values() {
-        let GroupLocks { held, completed, time } = describe(client, Databases::only(database))?;
+        let GroupLocks { held, completed, time } = describe_locks(client, Databases::only(database))?;
         all.held.extend(held);
         all.completed.extend(completed);
         all.time = time;
@@ -38,15 +39,9 @@ pub fn list(client: &Client) -> Result<GroupLocks> {
     Ok(all)
 }
 
-/// Returns the locks of the group that owns `databases`.
-pub fn describe(client: &Client, databases: Databases) -> Result<GroupLocks> {
-    codec::decode(&send(client, databases, LockAction::Describe, &[])?.into())
-        .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
-}
-
 /// Removes `lock`, whatever its progress. The ID of its `closer` tells its holder that this is the intended end.
 pub fn release(client: &Client, lock: &Lock, closer: Option<u64>) -> Result<()> {
-    send(client, lock.databases, LockAction::Release { id: lock.claim.id, closer }, &[]).map(drop)
+    send(client, lock.databases, LockAction::Release { id: lock.claim.id, closer }, &[])
 }
 
 /// Changes the closer of `lock`, and fails with [`ErrorCode::Locked`] if another process has changed either.
@@ -64,12 +59,11 @@ pub fn new_claim(progress: Blob) -> Result<LockClaim> {
     Ok(LockClaim { id, progress })
 }
 
-fn send(client: &Client, databases: Databases, action: LockAction, steps: &[u8]) -> Result<Vec<u8>> {
+fn send(client: &Client, databases: Databases, action: LockAction, steps: &[u8]) -> Result<()> {
     let mut load = Vec::new();
     encode(&LoadStep::Lock(LockCommand { databases, action }), &mut load);
     load.extend_from_slice(steps);
-    let prefix = crate::api::slots::database_prefix(databases.iter().next().unwrap_or(0));
-    client.load(Some(&prefix), &load, None)
+    requests::write(client, Some(&key_in(databases)), &load)
 }
 
 /// A lock that this process has acquired. The methods wait for an unavailable cluster, and fail with
@@ -128,7 +122,7 @@ impl<'a> HeldLock<'a> {
                     .hint("raise --max-transaction-time on every node");
                 Err(if timeouts < MAX_TIMEOUTS { error } else { too_slow })
             }
-            result => result.map(drop),
+            result => result,
         })?;
         self.lock.claim = advanced;
         Ok(())
@@ -136,7 +130,7 @@ impl<'a> HeldLock<'a> {
 
     /// Deletes the keys of `databases`. Change the progress before writing to them again.
     pub fn empty(&self, databases: Databases) -> Result<()> {
-        persist(|| send(self.client, databases, LockAction::Empty(self.lock.claim.clone()), &[])).map(drop)
+        persist(|| send(self.client, databases, LockAction::Empty(self.lock.claim.clone()), &[]))
     }
 
     /// Fails if the lock has been lost.
@@ -150,11 +144,11 @@ impl<'a> HeldLock<'a> {
 
     /// Returns whether the lock has been released as completed.
     pub fn is_completed(&self) -> Result<bool> {
-        let completed = persist(|| describe(self.client, self.lock.databases))?.completed;
+        let completed = persist(|| describe_locks(self.client, self.lock.databases))?.completed;
         Ok(completed.iter().any(|lock| lock.claim.id == self.lock.claim.id))
     }
 
     fn is_claimed_by(&self, claim: &LockClaim) -> Result<bool> {
-        Ok(describe(self.client, self.lock.databases)?.held.iter().any(|lock| lock.claim == *claim))
+        Ok(describe_locks(self.client, self.lock.databases)?.held.iter().any(|lock| lock.claim == *claim))
     }
 }

@@ -2,7 +2,7 @@
 //! `redis-cli --rdb`.
 //!
 //! Keys travel as one logical stream, a [`crate::kv::dump::KeyInfo`] followed by
-//! [`crate::kv::dump::Fragment`]s, between these sources and sinks:
+//! [`crate::kv::types::cursor::Fragment`]s, between these sources and sinks:
 //!
 //! | Command | Source | Sink |
 //! |---|---|---|
@@ -27,7 +27,9 @@ pub mod overlap;
 pub mod rdb;
 pub mod redis;
 pub mod repository;
+pub mod requests;
 pub mod restore;
+mod temp_file;
 pub mod undo;
 mod volume;
 

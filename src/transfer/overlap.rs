@@ -1,7 +1,7 @@
 //! Finds the keys and the libraries of a cluster that a restore or an import would replace. It writes nothing.
 
 use super::libraries;
-use super::loader::probe;
+use super::requests::probe;
 use crate::api::slots::{slot, split_database};
 use crate::client::Client;
 use crate::encoding::text::{excerpt, pluralize};

@@ -11,16 +11,17 @@ use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::KeyInfo;
 use crate::kv::dump::export::ExportedFragment;
-use crate::kv::dump::{Fragment, KeyInfo};
 use crate::kv::libraries::{Catalog, LibraryOwner};
 use crate::kv::library_name;
 use crate::kv::rdb::{
-    self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record, Spool,
+    self, DecodeError, Dialect, Encoder, FileReader, FileWriter, KeyHeader, Part, Record, Spool, Trailers,
 };
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::function::Edit;
 use crate::kv::types::items::Element;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read, Write};
 use tempfile::SpooledTempFile;
 
@@ -175,7 +176,10 @@ pub fn import(
         let mut problems = Vec::new();
         proceed()?;
         match file.next_record()? {
-            Some(Record::Library(_)) if selection.pattern.is_some() => {}
+            Some(Record::Library(source)) if selection.pattern.is_some() => {
+                let name = library_name(&source.unwrap_or_default()).unwrap_or_default();
+                report(&format!("left out the library {name:.128}, because --match selects only keys"));
+            }
             Some(Record::Library(None)) => {
                 problems.push("cannot import a library of functions: it is too long".to_owned())
             }
@@ -348,16 +352,23 @@ fn copy_value(
     Ok(key.ok().map(|key| (key, size)))
 }
 
+/// Whose libraries of functions a file gets. Redis has only one set.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LibraryChoice {
+    /// Those of the cluster, and of every database in the file.
+    All,
+    Only(LibraryOwner),
+    /// Those of this database or, if it has none, those of the cluster, which its application may have used.
+    Preferring(LibraryOwner),
+}
+
 /// The format of an exported file.
 pub struct RdbFile<S> {
     dialect: Dialect,
     numbering: Numbering,
-    /// Whose libraries are written. Redis has only one set.
-    owner: LibraryOwner,
-    has_libraries: bool,
-    /// The other owners that have libraries.
-    omitted: Vec<LibraryOwner>,
-    warn: fn(&str),
+    choice: LibraryChoice,
+    /// The libraries so far. They are written last.
+    catalogs: BTreeMap<LibraryOwner, Catalog>,
     /// `None` until the header has been written.
     writer: Option<FileWriter>,
     encoder: Encoder<S>,
@@ -366,25 +377,56 @@ pub struct RdbFile<S> {
 
 impl<S: Spool> RdbFile<S> {
     /// Creates the format of a file with the databases and the numbers of `numbering`. `spool` holds one
-    /// stream at a time.
+    /// stream at a time. Without `trailers`, a stream that depends on them is refused.
     pub fn new(
-        dialect: Dialect,
+        (dialect, trailers): (Dialect, Option<Trailers>),
         numbering: Numbering,
-        owner: LibraryOwner,
+        choice: LibraryChoice,
         spool: S,
-        warn: fn(&str),
     ) -> RdbFile<S> {
+        let mut encoder = Encoder::new(spool);
+        encoder.trailers = trailers;
         RdbFile {
             dialect,
             numbering,
-            owner,
-            has_libraries: false,
-            omitted: Vec::new(),
-            warn,
+            choice,
+            catalogs: BTreeMap::new(),
             writer: None,
-            encoder: Encoder::new(spool),
+            encoder,
             is_within_value: false,
         }
+    }
+
+    /// Returns the distinct sources of the chosen libraries. Fails if one server could not load them together.
+    fn library_sources(&self) -> io::Result<BTreeSet<&[u8]>> {
+        let is_chosen = |owner: LibraryOwner| match self.choice {
+            LibraryChoice::All => true,
+            LibraryChoice::Only(only) => owner == only,
+            LibraryChoice::Preferring(own)
+                if self.catalogs.get(&own).is_some_and(|own| !own.libraries.is_empty()) =>
+            {
+                owner == own
+            }
+            LibraryChoice::Preferring(_) => owner == LibraryOwner::Cluster,
+        };
+        let mut users = BTreeMap::new();
+        for (owner, catalog) in self.catalogs.iter().filter(|(owner, _)| is_chosen(**owner)) {
+            for (name, library) in &catalog.libraries {
+                let functions =
+                    library.functions.iter().map(|function| ("function", function.name.to_ascii_lowercase()));
+                for (kind, name) in functions.chain([("library", name.clone())]) {
+                    let (first, source) =
+                        *users.entry((kind, name.clone())).or_insert((owner, &library.source[..]));
+                    if *source != library.source[..] {
+                        return Err(io::Error::other(format!(
+                            "{first} and {owner} have different code for the {kind} {name:.128}, and a file can \
+                             hold only one; export each database with `catstore export FILE --db NAME`"
+                        )));
+                    }
+                }
+            }
+        }
+        Ok(users.into_values().map(|(_, source)| source).collect())
     }
 }
 
@@ -430,36 +472,17 @@ impl<S: Spool> Format for RdbFile<S> {
 
     fn write_libraries(
         &mut self,
-        out: &mut dyn Write,
+        _: &mut dyn Write,
         owner: LibraryOwner,
         catalog: &Catalog,
     ) -> io::Result<()> {
-        if owner != self.owner {
-            if !catalog.libraries.is_empty() && !self.omitted.contains(&owner) {
-                self.omitted.push(owner);
-            }
-            return Ok(());
-        }
-        self.has_libraries = !catalog.libraries.is_empty();
-        let writer = match &mut self.writer {
-            Some(writer) => writer,
-            absent => absent.insert(FileWriter::new(out, self.dialect)?),
-        };
-        catalog.sources().try_for_each(|source| writer.write_library(out, source))
+        self.catalogs.insert(owner, catalog.clone());
+        if self.choice == LibraryChoice::All { self.library_sources().map(drop) } else { Ok(()) }
     }
 
-    fn finish(self, out: &mut dyn Write) -> io::Result<()> {
-        for &owner in &self.omitted {
-            // A database with libraries of its own does not need those of the cluster.
-            if owner == LibraryOwner::Cluster && self.has_libraries {
-                continue;
-            }
-            (self.warn)(&format!(
-                "the export lacks the libraries of functions for {}, which can download them with \
-                 `redis-cli --functions-rdb FILE`",
-                libraries::describe_callers(owner)
-            ));
-        }
-        self.writer.map_or_else(|| FileWriter::new(out, self.dialect), Ok)?.finish(out)
+    fn finish(mut self, out: &mut dyn Write) -> io::Result<()> {
+        let mut writer = self.writer.take().map_or_else(|| FileWriter::new(out, self.dialect), Ok)?;
+        self.library_sources()?.into_iter().try_for_each(|source| writer.write_library(out, source))?;
+        writer.finish(out)
     }
 }

@@ -2,8 +2,7 @@
 
 use crate::client::Client;
 use crate::system::volume_id;
-use std::fs::{File, Metadata};
-use std::io::{self, Read as _, Seek as _};
+use std::fs::Metadata;
 
 /// The space that is left to a worker on the same volume, in addition to the worker's reserve.
 pub(super) const FREE_MARGIN: u64 = 64 << 20;
@@ -22,15 +21,4 @@ pub(super) fn reserve_of_workers(client: &Client, file: &Metadata) -> Option<u64
 /// Returns the free bytes on a volume.
 pub(super) fn free_bytes(volume: &rustix::fs::StatVfs) -> u64 {
     volume.f_bavail.saturating_mul(volume.f_frsize)
-}
-
-/// Returns a temporary file with the rest of `pipe`, positioned at its start. It takes at most half of the free space.
-pub(super) fn copy_to_temporary_file(pipe: &File) -> io::Result<File> {
-    let mut copy = tempfile::tempfile()?;
-    let room = free_bytes(&rustix::fs::fstatvfs(&copy)?) / 2;
-    if io::copy(&mut pipe.take(room), &mut copy)? == room {
-        return Err(io::Error::other("it would take more than half of the free space"));
-    }
-    copy.rewind()?;
-    Ok(copy)
 }

@@ -41,7 +41,22 @@ const LAYERS: &[(&str, &[&str])] = &[
 /// The directories of a layer from bottom to top. Each may use only those before it, and names them directly rather
 /// than through the exports of the layer.
 const SUBLAYERS: &[(&str, &[&str])] = &[
-    ("kv", &["model", "rdb", "tree", "txn", "migration", "script", "types", "eval", "changes", "dump"]),
+    (
+        "kv",
+        &[
+            "model",
+            "rdb",
+            "tree",
+            "txn",
+            "migration",
+            "script",
+            "types",
+            "eval",
+            "changes",
+            "dump",
+            "history",
+        ],
+    ),
     ("replica", &["raft", "runtime"]),
 ];
 
@@ -89,7 +104,7 @@ const ACYCLIC_MODULES: &[&str] = &[
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("leveldb", &["store/leveldb"]),
     ("leveldb_sys", &["store/leveldb"]),
-    ("quick_cache", &["store/leveldb", "kv/script/compiler"]),
+    ("quick_cache", &["store/leveldb", "store/block_sums", "kv/script/compiler", "kv/txn/published"]),
     ("tikv_jemallocator", &["main"]),
     ("raft", &["store", "replica", "node/storage/bootstrap"]),
     ("protobuf", &["store", "replica"]),
@@ -110,6 +125,7 @@ const RESP_ADAPTER: (&str, &str) = ("server/resp", "server/listener");
 
 /// Modules that must be deterministic. Their callers provide time, I/O and randomness.
 const DETERMINISTIC: &[&str] = &[
+    "push/pubsub/lookout",
     "cluster",
     "kv",
     "node/storage/topology",

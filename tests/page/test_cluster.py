@@ -59,12 +59,13 @@ def test_two_groups(cluster, console):
     contrast = brightness(page, "color") - brightness(page, "backgroundColor")
     assert contrast > 300 if console.device.get("color_scheme") == "dark" else contrast < -300
 
-    # The clients of all nodes are listed, but a node can disconnect only its own.
+    # The clients of all nodes are listed, and can be disconnected.
     local, remote = cluster.redis(name=HOSTILE), cluster.redis(name="remote", port=cluster.servers[-1].port)
     console.go("Clients")
     console.click("Disconnect", console.row("remote"))
-    console.see("is not connected to this node")
-    assert local("PING") == remote("PING") == b"PONG"
+    console.see("Disconnected")
+    assert remote.input.read() == b""
+    assert local("PING") == b"PONG"
     page.get_by_label("Filter clients").fill("<img")
     console.click("Disconnect")
     console.see("Disconnected")

@@ -66,7 +66,7 @@ pub struct System {
     /// How much of its log each member retains for watchers.
     pub history: HistoryLimits,
     pub journal: Arc<Mutex<Journal>>,
-    /// The blocking requests whose cancellation has reached the worker, as (client, attempt) pairs.
+    /// The requests whose cancellation has reached the worker, as (client, attempt) pairs.
     pub cancelled: BTreeSet<(u64, u64)>,
     /// The nodes whose wall clock has been wrong by more than a few seconds.
     pub wrong_clocks: BTreeSet<Endpoint>,

@@ -11,6 +11,7 @@ use crate::cluster::operator::{Operator, Task};
 use crate::cluster::worker;
 use crate::faults::injected_bugs::Bug;
 use crate::faults::profiles::{Profile, profile};
+use crate::scenarios::subscribers::Subscribers;
 use crate::system::{Endpoint, MS, SECOND, System};
 use catstore::internals::access;
 use catstore::internals::cluster::topology::{Settings, Topology, TopologyReply};
@@ -94,6 +95,7 @@ pub struct World {
     pub triggers: Vec<Trigger>,
     pub clients: Vec<Client>,
     pub watchers: Vec<Watcher>,
+    pub subscribers: Subscribers,
     pub history: History,
     /// For each group, the highest applied index seen and the slots that the group served at that index. Only slots
     /// that contain test keys are tracked.
@@ -119,6 +121,7 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
         triggers: Vec::new(),
         clients: Vec::new(),
         watchers: Vec::new(),
+        subscribers: Subscribers::default(),
         history: History::default(),
         served: BTreeMap::new(),
         finished: false,
@@ -127,6 +130,7 @@ pub fn simulate(seed: u64, bug: Bug) -> System {
     world.bootstrap();
     world.start_watchers(seed);
     world.start_databases();
+    world.admit_subscribers();
     while !world.finished && world.sys.failure.is_none() {
         match world.sys.next() {
             Some(event) => event(&mut world),
@@ -291,7 +295,11 @@ impl World {
             return self.sys.after(10 * MS, move |world| world.finish(grace.saturating_sub(10 * MS)));
         }
         self.finished = true;
-        if let Err(reason) = self.check_final_state().and_then(|()| self.check_watchers()) {
+        if let Err(reason) = self
+            .check_final_state()
+            .and_then(|()| self.check_watchers())
+            .and_then(|()| self.check_subscribers())
+        {
             self.sys.fail(reason);
         }
     }

@@ -16,7 +16,7 @@ use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{OPENING_HINT, tokens};
-use crate::transfer::lock;
+use crate::transfer::requests::describe_locks;
 use serde::Serialize;
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -32,6 +32,8 @@ pub enum Command {
     Create(CreateArgs),
     /// Create a database or update it, so that it is as the options declare. Safe to run at every deployment
     Apply(ApplyArgs),
+    /// Revoke the tokens that `apply` has declared for all databases but these. No key is deleted
+    Prune(PruneArgs),
     /// Show the databases that are in use
     List(CommonArgs),
     /// Change some settings of a database, and keep the others
@@ -75,6 +77,19 @@ pub struct CreateArgs {
     /// Return without waiting for it to reach the group
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+/// Arguments of `catstore database prune`.
+#[derive(Debug, clap::Args)]
+pub struct PruneArgs {
+    /// The databases that are still declared
+    #[arg(value_name = "NAME", value_parser = parse_database_name)]
+    names: Vec<String>,
+    /// Skip the confirmation prompt; required without a terminal
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -245,6 +260,7 @@ impl Command {
         match self {
             Command::Create(args) => args.run(&cluster.connect()?),
             Command::Apply(args) => args.run(),
+            Command::Prune(args) => args.run(&cluster.connect()?),
             Command::List(common) => {
                 let list = DatabaseList { databases: cluster.connect()?.databases()? };
                 common.print(&list, &database_table::render(&list.databases))
@@ -260,6 +276,7 @@ impl Command {
         match self {
             Command::Create(CreateArgs { common, .. })
             | Command::Apply(ApplyArgs { common, .. })
+            | Command::Prune(PruneArgs { common, .. })
             | Command::List(common)
             | Command::Set(SetArgs { common, .. })
             | Command::Token(TokenArgs { common, .. })
@@ -271,7 +288,7 @@ impl Command {
 
 impl CommonArgs {
     fn print(&self, document: &impl Serialize, lines: &str) -> Result<()> {
-        if self.json { output::write_json(document) } else { output::write(lines.as_bytes()) }
+        if self.json { output::write_json(document) } else { output::write_advice(lines) }
     }
 
     /// `contact` is the address through which the command has found the cluster.
@@ -459,7 +476,7 @@ impl SetArgs {
         }
         let mut progress = client.set_database(database.number, &change)?;
         if progress.is_moving && change.places() && !self.no_wait {
-            progress = wait_until_settled(client, database.number)?;
+            progress = wait_for_database(client, database.number, is_handing_over)?;
         }
         if self.spread {
             output::eprint_line("database 0 spreads in the background; `catstore status` shows the progress");
@@ -537,10 +554,31 @@ fn describe_risks(database: &DatabaseStatus, settings: &DatabaseSettings) -> Vec
 ///
 /// [`ErrorCode::UnknownOutcome`] if that stays impossible. The cluster still continues when it can.
 pub fn wait_until_settled(client: &Client, number: u8) -> Result<DatabaseProgress> {
+    wait_for_database(client, number, |progress| progress.is_moving)
+}
+
+/// Returns whether a database that moves has yet to be served where it belongs. Its old group deletes its copy
+/// afterwards.
+fn is_handing_over(progress: &DatabaseProgress) -> bool {
+    let DatabaseStatus { groups, settings, .. } = &progress.database;
+    let has_arrived = matches!(groups[..], [only] if settings.pinned_to.is_none_or(|pinned| pinned == only))
+        && !progress.migrations.is_empty()
+        && progress.migrations.iter().all(|migration| migration.task.switched);
+    progress.is_moving && !has_arrived
+}
+
+/// Like [`wait_until_settled`], but a move counts only while `is_moving` says so.
+fn wait_for_database(
+    client: &Client,
+    number: u8,
+    is_moving: fn(&DatabaseProgress) -> bool,
+) -> Result<DatabaseProgress> {
     let mut current = DatabaseProgress::default();
     let mut unhindered_at = Instant::now();
     progress::poll_until_done(|| {
         current = client.describe_database(&number.to_string())?;
+        current.is_moving = is_moving(&current);
+        current.obstacle.take_if(|_| !current.is_moving);
         let label = current.database.label();
         let mut lines: Vec<String> = current.migrations.iter().map(progress::format_migration).collect();
         if current.database.settings.policy.dropping {
@@ -595,6 +633,35 @@ impl TokenArgs {
     }
 }
 
+impl PruneArgs {
+    fn run(self, client: &Client) -> Result<()> {
+        if client.cached_view().awaits_restore {
+            return Err(Error::new(ErrorCode::Starting, "the cluster has not been opened").hint(OPENING_HINT));
+        }
+        let mut stale = Vec::new();
+        for DatabaseStatus { number, settings, .. } in client.databases()? {
+            if let Some(database) =
+                settings.name.filter(|name| settings.policy.parent.is_none() && !self.names.contains(name))
+            {
+                let declared = client.tokens(number)?.tokens.into_iter().filter(|token| token.is_declared);
+                stale.extend(declared.map(|token| (number, database.clone(), token.name)));
+            }
+        }
+        let labels: Vec<String> =
+            stale.iter().map(|(_, database, name)| format!("token {name} of database {database}")).collect();
+        if !self.yes && !stale.is_empty() {
+            output::confirm("database prune", &format!("Revoke {}?", labels.join(", ")))?;
+        }
+        for (number, _, name) in &stale {
+            warn_of_unconfirmed(&client.revoke_token(*number, name)?, "accept the token");
+        }
+        let revoked: Vec<_> =
+            stale.iter().map(|(number, _, name)| json!({ "number": number, "name": name })).collect();
+        let lines: String = labels.iter().map(|label| format!("revoked {label}\n")).collect();
+        self.common.print(&json!({ "revoked": revoked }), &lines)
+    }
+}
+
 impl RevokeArgs {
     fn run(self, client: &Client) -> Result<()> {
         let RevokeArgs { database, name, common } = self;
@@ -631,7 +698,7 @@ impl DropArgs {
             for (sub, _) in sub_databases(&client.cached_view().databases, number) {
                 family.push(client.describe_database(&sub.to_string())?.database);
             }
-            let locks = lock::describe(client, Databases::only(number))?.held;
+            let locks = describe_locks(client, Databases::only(number))?.held;
             if let Some(lock) =
                 locks.iter().find(|lock| family.iter().any(|part| lock.databases.contains(part.number)))
             {

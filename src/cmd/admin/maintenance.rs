@@ -301,7 +301,7 @@ impl PromoteArgs {
     }
 
     fn print(&self, reply: &PromoteReply, line: String) -> Result<()> {
-        if self.json { output::write_json(reply) } else { output::write((line + "\n").as_bytes()) }
+        if self.json { output::write_json(reply) } else { output::write_advice(&(line + "\n")) }
     }
 }
 

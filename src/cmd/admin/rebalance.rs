@@ -69,7 +69,7 @@ impl Args {
         let request =
             RebalanceRequest { dry_run: self.dry_run, accept_fewer_copies: self.accept_fewer_copies };
         let mut plan = client.rebalance(request)?;
-        output::write(describe(&plan).as_bytes())?;
+        output::write_advice(&describe(&plan))?;
         if self.dry_run || self.no_wait || is_complete(&plan) {
             return Ok(());
         }
@@ -83,7 +83,7 @@ impl Args {
         if is_complete(&plan) && plan.obstacles.is_empty() {
             return output::write(b"the groups are balanced\n");
         }
-        output::write(format!("the rebalance has ended, and this remains:\n{}", describe(&plan)).as_bytes())
+        output::write_advice(&format!("the rebalance has ended, and this remains:\n{}", describe(&plan)))
     }
 }
 
@@ -117,7 +117,7 @@ impl DrainArgs {
             ),
         };
         if !reply.done {
-            output::write(intent.as_bytes())?;
+            output::write_advice(&intent)?;
             if dry_run || self.no_wait {
                 return Ok(());
             }
@@ -133,7 +133,7 @@ impl DrainArgs {
                 Ok((!current.done).then(|| progress_lines(&current.plan)))
             })?;
         }
-        output::write(done.as_bytes())
+        output::write_advice(&done)
     }
 }
 
@@ -142,7 +142,7 @@ fn cancel_drain(client: &Client, group: &str) -> Result<()> {
     let reply = client.drain(DrainRequest { group: Some(group), undo: true, ..DrainRequest::default() })?;
     let running = reply.plan.running.iter().filter(|status| status.task.from == group);
     let lines: String = running.map(|status| progress::format_migration(status) + "\n").collect();
-    output::write(format!("{lines}group {group} keeps its slots\n").as_bytes())
+    output::write_advice(&format!("{lines}group {group} keeps its slots\n"))
 }
 
 /// Returns the index of the group that `text` identifies by index or name.

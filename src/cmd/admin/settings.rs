@@ -20,7 +20,7 @@ pub struct Args {
     /// Whether data moves by itself to new groups, and off disks that fill up. `off` also cancels such moves
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"])]
     rebalance: Option<String>,
-    /// Maximum bandwidth of a move, in bytes per second. `auto` is half of the achievable rate
+    /// Maximum bandwidth of a move, in bytes per second. `auto` leaves half of the time to clients, if there are any
     #[arg(long, value_name = "BYTES|auto", value_parser = parse_move_rate)]
     move_rate: Option<u64>,
     /// Print the result as JSON

@@ -77,7 +77,7 @@ impl Args {
                 document["master_outgoing_voters"] = json!(status.outgoing_voters);
                 output::write_json(&document)
             } else {
-                output::write(render(&status).as_bytes())
+                output::write_advice(&render(&status))
             };
             // A failed check takes precedence over a broken pipe, which exits with status 0.
             return if self.check { check(&status).and(written) } else { written };

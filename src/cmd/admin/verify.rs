@@ -49,7 +49,7 @@ impl Args {
         if self.json {
             output::write_json(&document)?
         } else {
-            output::write(text.as_bytes())?
+            output::write_advice(&text)?
         }
         outcome
     }

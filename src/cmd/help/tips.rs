@@ -56,7 +56,7 @@ fn suggest_subcommand(error: &mut clap::Error) {
     }
     // `catstore clear 0` looks right to a user of Redis, and empties all databases of a group.
     if typed.eq_ignore_ascii_case("flush") || typed.eq_ignore_ascii_case("flushdb") {
-        let tip = "to empty one database, run 'redis-cli -u URL flushdb' with its URL";
+        let tip = "to empty one database, run 'catstore clear --db DATABASE'";
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     if !names.is_empty() {

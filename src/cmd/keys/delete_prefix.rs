@@ -9,7 +9,7 @@ use std::ffi::OsStr;
 /// Prints the keys that [`delete`] would delete, one per line.
 pub fn dry_run(client: &ClientArgs, database: &DatabaseArgs, prefix: &OsStr) -> Result<()> {
     let client = client.connect_to(database)?;
-    let prefix = check_prefix(client.database_number(), prefix)?;
+    let prefix = check_prefix(database, prefix)?;
     let mut count = 0;
     for listed in client.scan(prefix) {
         output::write((text::escape(&listed?.key.0) + "\n").as_bytes())?;
@@ -30,7 +30,7 @@ pub fn delete(
     is_confirmed: bool,
 ) -> Result<()> {
     let client = client.connect_to(database)?;
-    let prefix = check_prefix(client.database_number(), prefix)?;
+    let prefix = check_prefix(database, prefix)?;
     if !is_confirmed {
         let scope = database.db.as_ref().map(|name| format!(" in database {name}")).unwrap_or_default();
         let name = text::escape(prefix);
@@ -45,15 +45,11 @@ pub fn delete(
 }
 
 /// Returns the bytes of `prefix`, which must not be empty.
-fn check_prefix(database: u8, prefix: &OsStr) -> Result<&[u8]> {
+fn check_prefix<'a>(database: &DatabaseArgs, prefix: &'a OsStr) -> Result<&'a [u8]> {
     if !prefix.is_empty() {
         return Ok(arg_bytes(prefix));
     }
-    let hint = match database {
-        0 => "to delete all keys in all databases, run `catstore clear --all`".to_owned(),
-        db => {
-            format!("to delete all keys in this database, run `redis-cli -n {db} flushdb` against any node")
-        }
-    };
+    let database = database.db.as_deref().unwrap_or("0");
+    let hint = format!("to delete all keys in this database, run `catstore clear --db {database}`");
     Err(Error::new(ErrorCode::Usage, "the prefix is empty; nothing was deleted").hint(hint))
 }

@@ -96,7 +96,7 @@ fn write_json(keys: &mut impl Iterator<Item = Result<ListedKey>>, limit: usize) 
         match listed {
             Ok(listed) => {
                 text += if last.is_none() { "\n" } else { ",\n" };
-                text += &text::sanitize_json(&json!(listed).to_string());
+                text += &text::sanitize_json(&serde_json::to_string(&listed).unwrap_or_default());
                 last = Some(listed.key);
             }
             Err(error) => {

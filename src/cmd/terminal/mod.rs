@@ -1,5 +1,6 @@
 //! Output, logging, progress bars and signals.
 
+pub mod advice;
 pub mod logging;
 pub mod output;
 pub mod progress;

@@ -2,6 +2,7 @@
 //!
 //! A closed standard output (`catstore list | head`) is not a failure. The command stops without a message.
 
+use super::advice::aimed;
 use crate::api::Problem;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -39,7 +40,7 @@ pub fn refresh_every_second(render: impl Fn() -> Result<String>) -> Result<()> {
     loop {
         let screen = render().unwrap_or_else(|error| format_error(&error) + "\n");
         let clear = if is_terminal() { "\x1b[H\x1b[2J" } else { "" };
-        write(format!("{clear}{screen}").as_bytes())?;
+        write_advice(&format!("{clear}{screen}"))?;
         std::thread::sleep(std::time::Duration::from_secs(1));
     }
 }
@@ -48,6 +49,11 @@ pub fn refresh_every_second(render: impl Fn() -> Result<String>) -> Result<()> {
 /// output.
 pub fn has_written() -> bool {
     WRITTEN.load(Ordering::Relaxed)
+}
+
+/// Like [`write()`], for text that may recommend commands.
+pub fn write_advice(text: &str) -> Result<()> {
+    write(aimed(text).as_bytes())
 }
 
 /// Writes one JSON document to standard output.
@@ -82,7 +88,9 @@ pub fn truncate_line(text: &str) -> String {
 
 /// Prints a line to standard error. Control characters other than line breaks are escaped.
 pub fn eprint_line(text: impl fmt::Display) {
-    stderr::write(text.to_string().split('\n').map(|line| text::sanitize(line) + "\n").collect::<String>());
+    stderr::write(
+        aimed(&text.to_string()).split('\n').map(|line| text::sanitize(line) + "\n").collect::<String>(),
+    );
 }
 
 /// Prompts the user to confirm `command`.

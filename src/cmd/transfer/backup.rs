@@ -9,11 +9,11 @@ use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration}
 use crate::cmd::terminal::{output, progress, signals};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::rdb::Dialect;
+use crate::kv::rdb::{Dialect, Trailers};
 use crate::system::{lower_thread_priority, service_manager};
 use crate::transfer::backup::{Archive, Backup, Format};
 use crate::transfer::libraries::owner_for;
-use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
+use crate::transfer::rdb::{LibraryChoice, RdbFile, SPOOL_MEMORY_BYTES};
 use crate::transfer::repository::archiver;
 use crate::transfer::repository::objects::Objects;
 use std::ffi::OsString;
@@ -79,8 +79,19 @@ pub struct ExportArgs {
     /// Write the format of Valkey 9, which stores the TTLs of hash fields differently from Redis
     #[arg(long)]
     valkey: bool,
+    /// The server that will load the file. Only a stream with a string of 16,378 or 2,097,146 bytes needs this
+    #[arg(long, value_name = "SERVER")]
+    target: Option<Target>,
     #[command(flatten)]
     client: ClientArgs,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+enum Target {
+    /// Redis 8.8, Valkey 9.1, or later
+    Current,
+    /// An earlier version
+    Older,
 }
 
 impl Args {
@@ -172,10 +183,16 @@ impl ExportArgs {
         let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
         let client = self.client.connect_patiently()?;
         let numbering = database.map(|database| family(&client, database)).unwrap_or_default();
-        let owner = owner_for(&client, database)?;
-        let warn = |line: &str| output::eprint_line(format!("warning: {line}"));
-        let format =
-            RdbFile::new(dialect, numbering, owner, tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES), warn);
+        let libraries = match database {
+            Some(_) => LibraryChoice::Preferring(owner_for(&client, database)?),
+            None => LibraryChoice::All,
+        };
+        let trailers = self.target.map(|target| match target {
+            Target::Current => Trailers::Current,
+            Target::Older => Trailers::Older,
+        });
+        let spool = tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES);
+        let format = RdbFile::new((dialect, trailers), numbering, libraries, spool);
         Keys { client: &self.client, prefix: &[], databases: numbering.databases(), compresses: false }
             .save(format, Some(&self.file))
     }

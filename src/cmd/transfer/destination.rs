@@ -88,7 +88,9 @@ pub fn complete_family(client: &Client, parent: u8, numbers: &[u8]) -> Result<Nu
             client.create_sub_database(&NewDatabase { name: name.clone(), ..NewDatabase::default() });
         let created = created.map_err(|error| error.context(&format!("cannot create database {name}")))?;
         wait_until_settled(client, created.database.number)?;
-        output::eprint_line(format!("created database {name}"));
+        output::eprint_line(format!(
+            "created database {name}; `catstore database set {name} --max-size BYTES` gives it a limit"
+        ));
     }
     client.cluster()?;
     Ok(family(client, parent))

@@ -8,7 +8,7 @@ use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::output;
 use crate::encoding::text::{self, format_time};
 use crate::error::Result;
-use crate::kv::dump::events::Effect;
+use crate::kv::history::events::Effect;
 use crate::transfer::repository::chart::{Chart, Counts, FlushRecord, Peak};
 use crate::transfer::repository::key_history::{self, KeyHistory, Revision};
 use crate::transfer::repository::window::Subject;

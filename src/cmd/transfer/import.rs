@@ -52,7 +52,7 @@ pub struct Args {
     /// created if necessary
     #[arg(long, value_name = "DATABASE", value_parser = parse_database)]
     into_db: Option<String>,
-    /// Import only keys that match this glob-style pattern
+    /// Import only keys that match this glob-style pattern, and no libraries of functions
     #[arg(long = "match", value_name = "PATTERN", conflicts_with = "follow")]
     pattern: Option<OsString>,
     /// With --follow, replace what an earlier import has copied, even if the server has lost data since
@@ -265,7 +265,7 @@ impl Args {
         line.extend((expired > 0).then(|| format!("; skipped {expired} expired")));
         line.extend((existing > 0).then(|| format!("; kept {existing} that clients created meanwhile")));
         line.extend((unselected > 0).then(|| format!("; {unselected} were not selected")));
-        let printed = output::write(format!("{line}\n").as_bytes());
+        let printed = output::write_advice(&format!("{line}\n"));
         outcome.snapshot.check_complete().and(printed)
     }
 }
@@ -291,7 +291,7 @@ impl CutOverArgs {
         let address = &source.address;
         let text =
             format!("{compared}\ncut over in {seconds:.2}s: catstore accepts writes, and {address} {old}\n");
-        output::write(text.as_bytes())
+        output::write_advice(&text)
     }
 }
 
@@ -309,7 +309,7 @@ impl UnlockArgs {
                 let copy = Progress::position_of(only).map_or("an incomplete copy", |_| "the writes so far");
                 let mut text = format!("{} unlocked, with {copy}\n", only.databases.subject());
                 text.extend(cut_over::undo(only).map(|undo| format!("a cut-over was interrupted; {undo}\n")));
-                output::write(text.as_bytes())
+                output::write_advice(&text)
             }
             _ => {
                 let described: Vec<String> = locks.iter().map(|lock| lock.describe()).collect();

@@ -83,7 +83,7 @@ fn list(objects: &Objects, branch: Option<u32>) -> Result<()> {
         None => all.as_slice(),
     };
     let sections: Vec<String> = catalogs.iter().map(|catalog| describe(catalog, &all)).collect();
-    output::write(sections.join("\n").as_bytes())?;
+    output::write_advice(&sections.join("\n"))?;
 
     let mut problems: Vec<_> = catalogs.iter().flat_map(|catalog| catalog.problems.clone()).collect();
     let Some(last) = problems.pop() else { return Ok(()) };

@@ -28,10 +28,6 @@ const PREVIEWED_GROUPS: usize = 15;
 
 const CAUTION: &str = "Undo reverts every selected write, good ones too, key by key. It can split a \
     transaction, a RENAME or a job.\n";
-/// The deletion of an absent key is not a write, so the log has no trace of it.
-const RESTORE_CAUTION: &str = "A key also returns if the application has tried to delete it while it was \
-    missing, for example after a \
-                               logout or a finished job.\n";
 const KINDS: [(&str, Kind); 3] =
     [("created", Kind::Created), ("changed", Kind::Changed), ("deleted", Kind::Deleted)];
 
@@ -131,9 +127,6 @@ impl Args {
         let mut text = format!("{subject}\n{}", format_preview(&preview));
         if matches!(window, Window::Period { .. } | Window::Run(_)) {
             text += CAUTION;
-        }
-        if preview.restored > 0 {
-            text += RESTORE_CAUTION;
         }
         if let Some(warning) = check_size(&client, selection.database, &preview).map_err(unchanged)? {
             text += &format!("warning: {warning}\n");

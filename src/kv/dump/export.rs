@@ -4,30 +4,32 @@
 //! within a group. The only cost of a slow or abandoned backup is the disk space of values that are replaced in the
 //! meantime.
 
-use super::{Fragment, KeyInfo};
+use super::KeyInfo;
 use crate::api::BackupView;
-use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, slot, split_database};
+use crate::api::slots::{DATABASE_COUNT, DATABASE_MARKER, database_prefix, split_database};
 use crate::encoding::codec;
 use crate::encoding::text::printable;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::eval::{Keyspace, Snapshot, inspect};
-use crate::kv::model::Key;
 use crate::kv::model::libraries::{self, Catalog, LibraryOwner};
-use crate::kv::txn::is_expired;
-use crate::kv::types::export::{PageQuery, key_type};
+use crate::kv::model::{Failure, Key, malformed};
+use crate::kv::txn::strings::blocks::visible_meta;
+use crate::kv::txn::{KeyEntry, Txn};
+use crate::kv::types::cursor::{Fragment, ValueCursor};
 use crate::replica::Replica;
-use crate::replica::raft::snapshot::resolve_row;
+use crate::replica::raft::snapshot::OFFER_IDLE_MS;
 use crate::store::keys;
-use crate::store::record::{CHUNK_SIZE, Meta, Record, ValueType, decode_meta};
+use crate::store::leveldb::without_caching;
 use crate::store::state::try_scan;
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
+use std::time::Duration;
 
+/// A node releases a snapshot that has not been read for this long.
+pub const SNAPSHOT_LIFETIME: Duration = Duration::from_millis(OFFER_IDLE_MS);
 /// A call to [`read`] stops after examining this many keys or collecting this many bytes.
 const BATCH_KEYS: usize = 1024;
 const BATCH_BYTES: usize = 256 << 10;
-/// The maximum number of items in a fragment.
-const FRAGMENT_ITEMS: usize = 10_000;
 
 /// What [`read`] returns next.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -46,22 +48,14 @@ pub struct ExportPosition {
     database: u8,
     prefix: Vec<u8>,
     key: Vec<u8>,
-    within: WithinValue,
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-struct WithinValue {
-    /// The number of fragments that have been returned.
-    fragments: u32,
-    /// The cursor of a collection.
-    cursor: Option<String>,
+    within: ValueCursor,
 }
 
 impl ExportPosition {
     /// Returns the position before the keys of `database` whose names start with `prefix`.
     pub fn start(database: u8, prefix: &[u8]) -> ExportPosition {
         let prefix = [&database_prefix(database), prefix].concat();
-        ExportPosition { database, key: prefix.clone(), prefix, within: WithinValue::default() }
+        ExportPosition { database, key: prefix.clone(), prefix, within: ValueCursor::default() }
     }
 }
 
@@ -140,7 +134,9 @@ pub fn read(replica: &Replica<Keyspace>, id: u64, request: &[u8]) -> Result<Vec<
     let snapshot = replica.backup_snapshot(id)?;
     let report = |error: Error| replica.report_failure(&snapshot, &error);
     let encoded = match request {
-        ExportRequest::Keys(position) => codec::encode(&read_batch(&snapshot, position).map_err(report)?),
+        ExportRequest::Keys(position) => {
+            codec::encode(&without_caching(|| read_batch(&snapshot, position)).map_err(report)?)
+        }
         ExportRequest::Catalog { after } => codec::encode(&read_catalog(&snapshot, after).map_err(report)?),
         ExportRequest::Nothing => Ok(Vec::new()),
     };
@@ -171,129 +167,71 @@ pub fn read_catalog(
 }
 
 /// Returns the fragments of `snapshot` that follow `position`.
-pub fn read_batch(snapshot: &Snapshot, position: ExportPosition) -> Result<Export> {
-    let ExportPosition { database, prefix, key: first, mut within } = position;
-    let mut export = Export::default();
+pub fn read_batch(snapshot: &Snapshot, mut position: ExportPosition) -> Result<Export> {
+    let mut fragments = Vec::new();
+    let mut is_complete = true;
     let mut examined = 0;
     let mut bytes = 0;
-    let published = &snapshot.published;
-    try_scan(
-        |visit| snapshot.view.scan(&keys::record(&first), keys::RECORDS.1, visit),
-        |row, stored| {
-            let Some(key) = keys::record_key(row).filter(|key| key.starts_with(&prefix)) else {
+    let from = keys::record(&position.key);
+    inspect(snapshot, |txn| {
+        let visit = |row: &[u8], record: &[u8]| {
+            let Some(key) = keys::record_key(row).filter(|key| key.starts_with(&position.prefix)) else {
                 return Ok(ControlFlow::Break(()));
             };
             // The other databases lie between the keys of database 0.
-            if database == 0 && split_database(key).0 != 0 {
-                let key = [&DATABASE_MARKER[..], &[DATABASE_COUNT]].concat();
-                export.next = Some(ExportPosition { key, ..ExportPosition::start(0, &prefix) });
+            if position.database == 0 && split_database(key).0 != 0 {
+                position.key = [&DATABASE_MARKER[..], &[DATABASE_COUNT]].concat();
+                is_complete = false;
                 return Ok(ControlFlow::Break(()));
             }
-            let mut meta = decode_meta(stored)?.0;
-            let mut is_done = is_expired(&meta, published.counters.clock)
-                || published.control.is_dead(key, &meta)
-                || published.slots.owner(slot(key)).is_none();
             examined += 1;
-            loop {
+            let key = Key::from_stored(key.to_vec().into())?;
+            let cannot_back_up = |failure: Failure| {
+                failure.into_error().context(&format!("cannot back up {}", printable(split_database(&key).1)))
+            };
+            let entry = txn.scanned_entry(&key, record).map_err(cannot_back_up)?;
+            let mut next = Some(std::mem::take(&mut position.within));
+            while let Some(cursor) = next.take() {
                 if examined > BATCH_KEYS || bytes >= BATCH_BYTES {
-                    let prefix = prefix.clone();
-                    let key = key.to_vec();
-                    let within = within.clone();
-                    export.next = Some(ExportPosition { database, prefix, key, within });
+                    position.key = key.to_vec();
+                    position.within = cursor;
+                    is_complete = false;
                     return Ok(ControlFlow::Break(()));
                 }
-                if !is_done {
-                    let (fragment, is_last) =
-                        read_fragment(snapshot, key, (row, stored), &mut meta, &mut within).map_err(
-                            |error| {
-                                error.context(&format!("cannot back up {}", printable(split_database(key).1)))
-                            },
-                        )?;
-                    bytes += key.len() + fragment.size();
-                    export.fragments.push(describe(key, &meta, fragment, is_last));
-                    is_done = is_last;
-                }
-                if is_done {
-                    within = WithinValue::default();
-                    return Ok(ControlFlow::Continue(()));
+                if entry.exists() && txn.slots().owner(key.slot()).is_some() {
+                    let (exported, following) = read_fragment(txn, &entry, cursor).map_err(cannot_back_up)?;
+                    next = following;
+                    bytes += key.len() + exported.fragment.size();
+                    fragments.push(exported);
                 }
             }
-        },
-    )?;
-    Ok(export)
+            Ok(ControlFlow::Continue(()))
+        };
+        Ok(try_scan(|visit| snapshot.view.scan(&from, keys::RECORDS.1, visit), visit)?)
+    })?;
+    Ok(Export { fragments, next: (!is_complete).then_some(position) })
 }
 
-/// Returns the fragment at `within`, which is advanced, and whether it is the last one. Removes expired fields from the
-/// length in `meta`.
+/// Like [`ValueCursor::read`], and describes the key.
 fn read_fragment(
-    snapshot: &Snapshot,
-    key: &[u8],
-    record: (&[u8], &[u8]),
-    meta: &mut Meta,
-    within: &mut WithinValue,
-) -> Result<(Fragment, bool)> {
-    let number = within.fragments;
-    within.fragments = number.saturating_add(1);
-    let value_of = |(row, stored)| {
-        let resolved = resolve_row(&*snapshot.view, &*snapshot.state, row, stored)?;
-        Record::decode_unverified(resolved.into_owned())
-            .map(|record| Fragment::Bytes(record.into_value().into()))
-    };
-    let missing = || Error::new(ErrorCode::BadRequest, "the position is not within the value");
-    let stored_key = || Key::from_stored(key.to_vec().into());
-    match (meta.value_type, meta.chunks) {
-        (ValueType::String, None) => Ok((value_of(record)?, true)),
-        (ValueType::String, Some(layout)) => {
-            let row = keys::chunk(slot(key), layout.upload, number);
-            let stored = snapshot.view.get(&row)?.ok_or_else(missing)?;
-            let end = u64::from(within.fragments) * u64::from(layout.chunk_size);
-            Ok((value_of((&row, &stored))?, end >= meta.size))
-        }
-        (ValueType::BlockString, _) => {
-            let [start, end] = [number, within.fragments]
-                .map(|fragments| meta.size.min(u64::from(fragments) * CHUNK_SIZE as u64));
-            let key = stored_key()?;
-            let bytes = inspect(snapshot, |txn| {
-                txn.lookup(&key).and_then(|entry| txn.read_range(&entry, start..end))
-            })?;
-            Ok((Fragment::Bytes(bytes), end == meta.size))
-        }
-        (
-            ValueType::Hash | ValueType::List | ValueType::Set | ValueType::SortedSet | ValueType::Stream,
-            _,
-        ) => {
-            let query = PageQuery {
-                key: stored_key()?,
-                cursor: within.cursor.take(),
-                limit: FRAGMENT_ITEMS,
-                with_state: true,
-            };
-            let page = inspect(snapshot, |txn| query.read(txn))?.ok_or_else(missing)?;
-            within.cursor = page.cursor;
-            meta.collection.iter_mut().for_each(|collection| collection.length = page.length);
-            Ok((Fragment::items(page.items), within.cursor.is_none()))
-        }
-    }
-}
-
-fn describe(key: &[u8], meta: &Meta, fragment: Fragment, is_last: bool) -> ExportedFragment {
-    let info = KeyInfo {
-        key: key.to_vec(),
-        key_type: key_type(meta.value_type),
-        content_type: meta.content_type.clone(),
-        is_block_string: meta.value_type == ValueType::BlockString,
-    };
-    ExportedFragment {
-        info,
+    txn: &mut Txn<'_>,
+    entry: &KeyEntry<'_>,
+    cursor: ValueCursor,
+) -> Result<(ExportedFragment, Option<ValueCursor>), Failure> {
+    let (meta, visible) = entry.meta().zip(visible_meta(txn, entry)?).ok_or_else(malformed)?;
+    let (fragment, next) = cursor.read(txn, entry)?;
+    let exported = ExportedFragment {
+        info: KeyInfo::new(entry.key(), meta),
         version: meta.version,
         modified: meta.modified,
         expires: meta.expires,
-        length: meta.collection.map_or(meta.size, |collection| collection.length),
+        length: visible.collection.map_or(visible.size, |collection| collection.length),
         checksum: meta.collection.is_none().then_some(meta.checksum),
         has_field_ttls: meta.field_expiry.is_some(),
         fragment,
-        is_last,
-    }
+        is_last: next.is_none(),
+    };
+    Ok((exported, next))
 }
 
 /// Releases backup `id`. Blocks until any files that were retained only for the backup have been deleted.

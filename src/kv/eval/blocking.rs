@@ -40,6 +40,19 @@ impl Interest {
     }
 }
 
+impl Transaction {
+    /// Returns a transaction for a blocking `command` that does not wait, and ends its request if it finds nothing.
+    pub fn attempt(command: Command) -> Transaction {
+        Transaction { wait: Some(Wait { timeout_ms: 0, rank: 0 }), ..Transaction::single(command) }
+    }
+
+    /// Returns whether this is an [attempt](Transaction::attempt) that has found nothing.
+    pub fn is_vain_attempt<E>(&self, result: &Result<Outcome, E>) -> bool {
+        self.wait.is_some()
+            && matches!(result, Ok(Outcome::Executed(replies)) if matches!(replies[..], [Reply::Nil | Reply::NilArray]))
+    }
+}
+
 impl Request {
     /// Returns the command and its `Wait` if the request consists of a single blocking command with a `Wait`.
     pub fn as_blocking(&self) -> Option<(&Command, Wait)> {

@@ -12,6 +12,7 @@ use crate::kv::types::command::Command;
 use crate::kv::types::key::KeyCommand;
 use crate::kv::types::keyspace::KeyspaceCommand;
 use crate::kv::types::string::StringCommand;
+use crate::store::record::ValueType;
 use smallvec::SmallVec;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -79,7 +80,7 @@ fn observe_any(txn: &mut Txn<'_>, transaction: &Transaction) {
         ([command], []) if command.keys().len() < 2 => return,
         ([_], []) if transaction.wait.is_some() => UseKind::BlockingCommand,
         (_, []) if transaction.atomicity.allows_split() => UseKind::ScatteredCommand,
-        ([command], []) if !command.can_scatter() => UseKind::Command,
+        ([command], []) if !command.may_span_groups() => UseKind::Command,
         _ => UseKind::Transaction,
     };
     if transaction.leaves_no_mark || !txn.wants_whole_use(kind) {
@@ -96,16 +97,18 @@ pub fn run(txn: &mut Txn<'_>, transaction: &Transaction) -> Result<Outcome, Fail
     for (index, Precondition { key, expected }) in transaction.preconditions.iter().enumerate() {
         let entry = txn.lookup(key)?;
         let holds = match *expected {
-            Expected::Version(version) => entry.version() == Some(version),
+            Expected::Version(version) if entry.version() == Some(version) => true,
+            // `WATCH` ignores what has only changed the consumer groups of a stream.
+            Expected::Version(version) => {
+                transaction.atomicity == Atomicity::Atomic
+                    && entry
+                        .meta()
+                        .is_some_and(|meta| meta.value_type == ValueType::Stream && meta.version > version)
+                    && !txn.deletions.as_ref().ok_or(Failure::NeedsLog)?.may_have_existed_since(key, version)
+            }
             Expected::Exists => entry.exists(),
             Expected::Absent => !entry.exists(),
-            Expected::AbsentSince(version) => {
-                let deletions = txn.deletions.as_ref().ok_or(Failure::NeedsLog)?;
-                // A record that had already expired when the watch began does not count as a change.
-                !entry.exists()
-                    && entry.stored_meta().is_none_or(|meta| meta.version <= version)
-                    && !deletions.may_have_existed_since(key, version)
-            }
+            Expected::AbsentSince(version) => txn.is_absent_since(&entry, version)?,
         };
         if !holds {
             return Ok(Outcome::PreconditionFailed { index, current: entry.version() });

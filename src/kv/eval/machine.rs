@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::entry::{self, EntryItem, Instruction, Mutation};
 use crate::kv::model::{ControlState, Counters, KeyCounts, delta};
 use crate::kv::txn::reclaim::cleanup;
-use crate::kv::txn::{Config, DeletionHistory, Environment, ExpiryCursors, Published};
+use crate::kv::txn::{Config, DeletionHistory, Environment, ExpiryCursors, Published, WithdrawalHistory};
 use crate::kv::types::command::Command;
 use crate::kv::types::internal::InternalCommand;
 use crate::replica::{
@@ -55,6 +55,9 @@ pub struct Hints {
     pub deletions: DeletionHistory,
     pub waiters: Waiters,
     pub expected_entry_bytes: usize,
+    /// The encoded [withdrawals](Instruction::Withdrawn) that wait for an entry.
+    pub withdrawals: Vec<u8>,
+    pub withdrawal_history: WithdrawalHistory,
     /// For the group (`None`) and for each database, when its last complete cleanup began, on the group clock.
     cleaned_at: BTreeMap<Option<u8>, u64>,
 }
@@ -114,6 +117,7 @@ impl StateMachine for Keyspace {
             config: Arc::new(config.clone()),
             pins: Arc::default(),
             evictor: Arc::default(),
+            estimates: Arc::default(),
             random_draws: Arc::new(config.random_seed.into()),
             last_unique_us: Arc::default(),
             rows_read: Arc::default(),
@@ -166,11 +170,15 @@ impl StateMachine for Keyspace {
         Some(Response { stop: Some(Stop::Throttled), ..Response::default() })
     }
 
+    fn retract(mut response: Response) {
+        response.publications.messages.clear();
+    }
+
     /// The caller may still learn of its success from a receipt, so the messages must be sent.
     fn abandon(response: Response) {
-        let publications = response.publications;
+        let mut publications = response.publications;
         if let Some(audience) = publications.audience.as_deref().and_then(OnceLock::get) {
-            audience.publish(publications.messages);
+            audience.publish(std::mem::take(&mut publications.messages));
         }
     }
 
@@ -182,6 +190,7 @@ impl StateMachine for Keyspace {
         // Other leaders may have deleted keys in the meantime.
         if std::mem::replace(&mut self.hints.term, context.term) != context.term {
             self.hints.deletions.raise_floor(self.applied.counters.version);
+            self.hints.withdrawal_history.raise_floor(self.applied.counters.index);
         }
         let applied = self.pending.published(&self.applied);
         let batch_time_us = applied.config.batch_time_us;
@@ -221,6 +230,7 @@ impl StateMachine for Keyspace {
                     | Instruction::Adopted
                     | Instruction::Flush(_)
                     | Instruction::LibrariesChanged(_)
+                    | Instruction::Withdrawn(_)
                     | Instruction::Notify(_)
                     | Instruction::Origin(_)
                     | Instruction::Undo(_)
@@ -255,6 +265,7 @@ impl StateMachine for Keyspace {
             self.applied.databases = self.key_counts.totals(&self.applied.slots);
             // The previous owner of the new slots may have deleted keys in them.
             self.hints.deletions.raise_floor(self.applied.counters.version);
+            self.hints.withdrawal_history.raise_floor(self.applied.counters.index);
         }
         // Waiters are released if their slot is no longer served, or their consumer group is gone.
         if slots_changed || !was_frozen && self.applied.control.migrations.has_frozen_slots() {
@@ -280,7 +291,7 @@ impl StateMachine for Keyspace {
             return Vec::new();
         }
         let mut steps = Vec::new();
-        if self.hints.may_clean(None, clock) {
+        if self.hints.may_clean(None, clock) || self.has_unlogged_work() {
             steps.push(Request::internal(InternalCommand::Cleanup));
         }
         let with_data = self.applied.databases.iter().map(|(database, _)| database);
@@ -295,6 +306,10 @@ impl StateMachine for Keyspace {
             }
         }
         steps
+    }
+
+    fn has_unlogged_work(&self) -> bool {
+        !self.hints.withdrawals.is_empty()
     }
 
     fn max_evaluation_us(&self) -> u64 {

@@ -212,13 +212,13 @@ pub enum Atomicity {
     /// All keys must belong to one group. As in Redis, a command that fails does not affect the others.
     #[default]
     Atomic,
-    /// The transaction is one command that [can be scattered](Command::scatter), or the commands that it was
-    /// scattered into.
+    /// The transaction is one read that [may span groups](Command::may_span_groups).
     PerGroup,
     /// All keys must belong to one group, and a command that fails rolls back the whole transaction. The outcome has
     /// no replies, so it is always small enough to be remembered for a request ID.
     AllOrNothing,
-    /// One group's share of a `PerGroup` transaction. A group that has all of database 0 does not execute it.
+    /// One group's share of a command, as a node of cluster version 21 sends it. A group that has all of
+    /// database 0 does not execute it.
     Share,
 }
 
@@ -270,7 +270,7 @@ impl Transaction {
     /// Creates a transaction with one command. The transaction may be split across groups if the command allows it.
     pub fn single(command: impl Into<Command>) -> Transaction {
         let command = command.into();
-        let atomicity = if command.can_scatter() { Atomicity::PerGroup } else { Atomicity::Atomic };
+        let atomicity = if command.may_span_groups() { Atomicity::PerGroup } else { Atomicity::Atomic };
         Transaction { commands: [command].into(), atomicity, ..Transaction::default() }
     }
 

@@ -9,7 +9,7 @@ use crate::kv::txn::SharedAudience;
 use crate::kv::types::command::Command;
 use crate::limits::Reservation;
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// A group's response to a [`super::request::Request`].
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -99,8 +99,8 @@ impl Stop {
     }
 }
 
-/// The messages of the committed transactions of a request.
-#[derive(Debug, Clone, Default)]
+/// The messages of the transactions of a request. Whoever sends them takes them out.
+#[derive(Debug, Default)]
 pub struct Publications {
     /// The messages, in order.
     pub messages: Vec<Message>,
@@ -109,6 +109,17 @@ pub struct Publications {
     pub replies: Vec<(usize, usize, (Blob, bool))>,
     /// Set if there are messages.
     pub audience: Option<SharedAudience>,
+}
+
+impl Drop for Publications {
+    /// A replica that fails or falls behind drops its responses, although their entries may commit.
+    fn drop(&mut self) {
+        if !self.messages.is_empty()
+            && let Some(audience) = self.audience.as_deref().and_then(OnceLock::get)
+        {
+            audience.report_loss();
+        }
+    }
 }
 
 impl Publications {

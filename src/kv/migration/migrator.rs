@@ -24,7 +24,7 @@ const MAX_BACKLOG_TO_FREEZE: u64 = 1000;
 const MAX_LATENCY_TO_FREEZE_MS: u64 = 100;
 const MAX_EXTRA_LATENCY_MS: u64 = FREEZE_TIMEOUT_MS / 4;
 /// The source requests an abort after the slots have been frozen for this long.
-pub(super) const FREEZE_TIMEOUT_MS: u64 = 5000;
+pub const FREEZE_TIMEOUT_MS: u64 = 5000;
 /// Backoff after failures. The maximum is lower while requests are waiting.
 const BASE_BACKOFF_MS: u64 = 20;
 const MAX_BACKOFF_MS: u64 = 2000;
@@ -75,8 +75,10 @@ pub struct Inputs<'a> {
     pub databases: &'a BTreeMap<u8, DatabaseSettings>,
     /// The cluster version, from the same view.
     pub cluster_version: u32,
-    /// Maximum bandwidth of the copy in bytes per second. If `None`, the copy is paused half of the time.
+    /// Maximum bandwidth of the copy in bytes per second. If `None`, the copy is paused half of the time while
+    /// this group `has_clients`.
     pub rate: Option<u64>,
+    pub has_clients: bool,
 }
 
 /// What the driver does next. It reports any failure with [`Migrator::on_failure`].
@@ -260,7 +262,8 @@ impl Migrator {
         }
         if self.copy_bytes > 0 {
             let at_rate = |rate: u64| (self.copy_bytes * 1000 / rate.max(1)).saturating_sub(self.latency);
-            self.pause = inputs.rate.map_or(self.latency, at_rate).min(MAX_RATE_PAUSE_MS);
+            let for_clients = if inputs.has_clients { self.latency } else { 0 };
+            self.pause = inputs.rate.map_or(for_clients, at_rate).min(MAX_RATE_PAUSE_MS);
             self.wait_until = inputs.now + self.pause;
         }
     }

@@ -58,7 +58,7 @@ mod steps;
 mod tests;
 mod transfer;
 
-pub use migrator::{Inputs, Migrator, MigratorAction};
+pub use migrator::{FREEZE_TIMEOUT_MS, Inputs, Migrator, MigratorAction};
 pub use outbox::record_changes;
 pub use steps::{Adopt, Import, SKIPPED_VERSIONS, Step, execute};
 pub use transfer::{CHUNK_BYTES, MigratedRow, TransferChunk, read_chunk};

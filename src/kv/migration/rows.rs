@@ -4,12 +4,13 @@
 use crate::encoding::codec::Blob;
 use crate::kv::model::Failure;
 use crate::kv::model::libraries::{self, Catalog};
-use crate::kv::txn::Txn;
 use crate::kv::txn::clients::quotas::{Counted, adjust_quota};
 use crate::kv::txn::clients::sessions::{self, SessionRecord};
 use crate::kv::txn::reclaim::garbage::Garbage;
 use crate::kv::txn::strings::chunks::{Upload, UploadId, remove_upload};
+use crate::kv::txn::{Stored, Txn};
 use crate::store::{keys, record};
+use bytes::Bytes;
 
 /// Returns whether a row from another group can be imported. The row must be well formed and must hold an intact
 /// value rather than a pointer.
@@ -92,19 +93,23 @@ impl Txn<'_> {
     /// Removes a row of a slot that the group does not serve. The chunks and members of a record are rows of the
     /// same slot, and are purged separately. Sessions belong to no slot and are left alone.
     pub fn purge_row(&mut self, row: &[u8]) -> Result<(), Failure> {
-        if let Some(key) = keys::record_key(row) {
-            let stored = self.load(row)?;
-            return stored.map_or(Ok(()), |stored| self.remove_record(key, &stored.meta, None));
-        }
         let Some(value) = self.get(row)? else { return Ok(()) };
+        self.purge_stored_row(row, &value)
+    }
+
+    /// Like [`Txn::purge_row`], for a row whose `value` has been read.
+    pub fn purge_stored_row(&mut self, row: &[u8], value: &[u8]) -> Result<(), Failure> {
+        if let Some(key) = keys::record_key(row) {
+            return self.remove_record(key, &Stored::decode(row, Bytes::copy_from_slice(value))?.meta, None);
+        }
         if keys::decode_session(row).is_some() {
             return Ok(());
         }
         if let Some((slot, id)) = keys::decode_slot(row).zip(keys::upload_name(row)) {
-            return remove_upload(self, slot, UploadId(*id), &Upload::decode(&value)?);
+            return remove_upload(self, slot, UploadId(*id), &Upload::decode(value)?);
         }
         if let Some((slot, _)) = keys::decode_garbage(row) {
-            self.uncount_garbage(slot, &Garbage::decode(&value)?);
+            self.uncount_garbage(slot, &Garbage::decode(value)?);
         }
         self.delete_row(row)
     }

@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 /// The number of versions that a forced promotion skips, so that the version of a lost write is never reused for
 /// another value. At 100,000 writes per second, a group would need over a hundred days to use this many.
 pub const SKIPPED_VERSIONS: u64 = 1 << 40;
-/// Maximum total length of the row keys that one purge examines. Row keys of collection members can be long.
+/// Maximum total size of the rows that one purge examines.
 const MAX_PURGE_BYTES: usize = 8 << 20;
 /// A compaction reads every row, so a purge asks for one only if it has removed this fraction of what remains.
 const COMPACTED_FRACTION: u64 = 8;
@@ -410,12 +410,12 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
     let from = resume_after(&migrations.purge_cursor);
     let max_rows = txn.config().step_rows;
     let ranges = keys::slot_ranges(|kind| kind.purged, &migrations.purge);
-    scan_ranges(txn.view(), &ranges, &from, &mut |row, _| {
+    scan_ranges(txn.view(), &ranges, &from, &mut |row, contents| {
         if keys::slot_of(row).is_some_and(|slot| migrations.purge.contains(slot)) {
-            obsolete.push(row.to_vec());
+            obsolete.push((row.to_vec(), contents.to_vec()));
         }
         examined += 1;
-        examined_bytes += row.len();
+        examined_bytes += row.len() + contents.len();
         if examined < max_rows && examined_bytes < MAX_PURGE_BYTES {
             return ControlFlow::Continue(());
         }
@@ -423,8 +423,8 @@ fn purge_slots(txn: &mut Txn<'_>) -> Result<(), Failure> {
         ControlFlow::Break(())
     })?;
     let bytes_before = txn.counters().bytes;
-    for row in obsolete {
-        txn.purge_row(&row)?;
+    for (row, contents) in obsolete {
+        txn.purge_stored_row(&row, &contents)?;
         if txn.is_half_spent() {
             stopped_at = Some(row);
             break;

@@ -6,8 +6,9 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::model::Counters;
 use crate::kv::model::migrations::{Outgoing, TransferPosition};
+use crate::replica::raft::snapshot::resolve_row;
+use crate::store::keys;
 use crate::store::state::{View, scan_ranges, try_scan};
-use crate::store::{keys, record};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -53,13 +54,7 @@ pub struct TransferChunk {
 
 impl TransferChunk {
     fn push(&mut self, view: &dyn View, row: &[u8], stored: Option<&[u8]>) -> Result<()> {
-        let value = stored.map(|stored| view.value_log().resolve(row, stored)).transpose()?;
-        if let Some(value) = &value
-            && keys::holds_value(row)
-        {
-            let (meta, offset) = record::decode_meta(value)?;
-            record::verify_checksum(value, &meta, offset)?;
-        }
+        let value = stored.map(|stored| resolve_row(view, row, stored)).transpose()?;
         let migrated = MigratedRow { row: row.to_vec(), value: value.map(|value| value.into_owned().into()) };
         self.bytes += migrated.size();
         self.rows.push(migrated);

@@ -5,12 +5,30 @@ use std::ops::AddAssign;
 
 /// The work that evaluation has done.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "(u64, u32, u32)", into = "(u64, u32, u32)")]
 pub struct Work {
     /// The number of rows that were visited.
     pub rows: u64,
     /// The number of keys that read-only commands have found, and have not found.
     pub hits: u32,
     pub misses: u32,
+    /// Whether a script has flushed a database, which only the client's node can attribute in the audit log.
+    pub has_script_flush: bool,
+}
+
+/// Between nodes, [`Work::has_script_flush`] is this bit of the rows, because cluster version 21 has no field for it.
+const SCRIPT_FLUSH: u64 = 1 << 63;
+
+impl From<(u64, u32, u32)> for Work {
+    fn from((rows, hits, misses): (u64, u32, u32)) -> Work {
+        Work { rows: rows & !SCRIPT_FLUSH, hits, misses, has_script_flush: rows & SCRIPT_FLUSH != 0 }
+    }
+}
+
+impl From<Work> for (u64, u32, u32) {
+    fn from(work: Work) -> (u64, u32, u32) {
+        (work.rows | if work.has_script_flush { SCRIPT_FLUSH } else { 0 }, work.hits, work.misses)
+    }
 }
 
 impl AddAssign for Work {
@@ -18,6 +36,7 @@ impl AddAssign for Work {
         self.rows = self.rows.wrapping_add(other.rows);
         self.hits = self.hits.wrapping_add(other.hits);
         self.misses = self.misses.wrapping_add(other.misses);
+        self.has_script_flush = self.has_script_flush || other.has_script_flush;
     }
 }
 

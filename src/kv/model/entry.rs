@@ -130,6 +130,59 @@ pub enum Instruction {
     Flush(Box<Flush>),
     /// A client has changed the libraries of this database, or else those of the cluster.
     LibrariesChanged(Option<u8>),
+    /// Needs cluster version 22. It may belong to an earlier transaction that had no effect.
+    Withdrawn(Box<Withdrawal>),
+}
+
+/// A client has asked for a removal that no row shows by name. An undo must not bring back what it names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Withdrawal {
+    pub key: Blob,
+    pub extent: Extent,
+    /// The group's version counter, and the Unix milliseconds, at that moment.
+    pub version: u64,
+    pub time: u64,
+}
+
+impl Withdrawal {
+    /// Returns an upper bound on its encoded size.
+    pub fn size(&self) -> usize {
+        let extent = match &self.extent {
+            Extent::Key | Extent::Prefix => 0,
+            Extent::Elements(names) => names.iter().map(|name| 4 + name.len()).sum(),
+            Extent::Members(span) => 12 + span.from.len() + span.to.as_deref().map_or(0, <[u8]>::len),
+        };
+        32 + self.key.len() + extent
+    }
+}
+
+/// How far an undo has read the log of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadUpTo {
+    pub group: u32,
+    pub index: u64,
+    /// The group's version after that entry.
+    pub version: u64,
+}
+
+/// What a [`Withdrawal`] covers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Extent {
+    /// The key was missing, or lost too many elements to name.
+    Key,
+    /// These elements, whether they existed or not.
+    Elements(Vec<Blob>),
+    Members(MemberSpan),
+    /// All keys that start with the key.
+    Prefix,
+}
+
+/// The members of a sorted set whose names, or encoded scores, are at least `from` and less than `to`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberSpan {
+    pub is_of_scores: bool,
+    pub from: Blob,
+    pub to: Option<Blob>,
 }
 
 /// A group has removed all of its keys in some databases at once.

@@ -385,8 +385,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_rows_never_panic(row: Vec<u8>) {
-            let _ = ControlState::decode(&row);
+        fn an_edited_row_is_refused_or_decodes_to_what_it_says(
+            at in any::<prop::sample::Index>(),
+            byte in prop_oneof![0..4u8, any::<u8>()],
+        ) {
+            let state = ControlState { migrations: migrations(), ..ControlState::default() };
+            let intact = state.encode().unwrap();
+            let at = at.index(intact.len());
+            let mut row = intact.clone();
+            row[at] = byte;
+            match ControlState::decode(&row) {
+                Ok(decoded) => {
+                    prop_assert_eq!(decoded == state, row == intact);
+                    prop_assert_eq!(ControlState::decode(&decoded.encode().unwrap()).unwrap(), decoded);
+                }
+                Err(error) if at == 0 => prop_assert_eq!(error.code(), ErrorCode::IncompatibleDataDir),
+                Err(error) => prop_assert!(row != intact && error.code() == ErrorCode::Corrupt),
+            }
         }
     }
 }

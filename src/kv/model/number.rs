@@ -73,8 +73,8 @@ fn parse_hexadecimal(text: &str) -> Option<f64> {
     Some(sign * scale(u128::from_str_radix(&digits, 16).ok()? as f64))
 }
 
-/// Formats a number with the fewest digits that parse back exactly, in the notation that `fpconv_dtoa` in
-/// Redis chooses.
+/// Formats a number as `fpconv_dtoa` in Redis does: with the digits of Grisu2, which parse back exactly, and are
+/// nearly always the fewest that do.
 pub fn format_double(double: f64) -> String {
     const MAX_INTEGER: f64 = (1u64 << 62) as f64;
     if !double.is_finite() || double == 0.0 {
@@ -83,15 +83,29 @@ pub fn format_double(double: f64) -> String {
     if double.fract() == 0.0 && double.abs() <= MAX_INTEGER {
         return itoa::Buffer::new().format(double as i64).to_owned();
     }
-    let scientific = format!("{double:e}");
-    let (mantissa, exponent) = scientific.split_once('e').unwrap_or_default();
-    let exponent: i32 = exponent.parse().unwrap_or_default();
-    let digits = mantissa.bytes().filter(u8::is_ascii_digit).count() as i32;
-    let is_plain = match exponent + 1 - digits {
-        trailing_zeros @ 0.. => trailing_zeros <= 7,
-        last_place => last_place > -7 || exponent.abs() < 4,
-    };
-    if is_plain { double.to_string() } else { format!("{mantissa}e{exponent:+}") }
+    let mut buffer = [0; lexical_write_float::BUFFER_SIZE];
+    let text = lexical_write_float::ToLexical::to_lexical(double.abs(), &mut buffer);
+    let text = str::from_utf8(text).unwrap_or_default();
+    let (mantissa, scale) = text.split_once('e').unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let padded = [whole, fraction].concat();
+    let digits = padded.trim_matches('0');
+    let leading_zeros = padded.len() - padded.trim_start_matches('0').len();
+    let exponent = scale.parse::<i32>().unwrap_or_default() + whole.len() as i32 - leading_zeros as i32 - 1;
+
+    let sign = if double < 0.0 { "-" } else { "" };
+    let zeros = |count: i32| "0".repeat(count as usize);
+    match exponent + 1 - digits.len() as i32 {
+        last_place @ 0..=7 => [sign, digits, &zeros(last_place)].concat(),
+        last_place @ ..0 if last_place > -7 || exponent.abs() < 4 => match usize::try_from(exponent) {
+            Ok(last_whole) => [sign, &digits[..=last_whole], ".", &digits[last_whole + 1..]].concat(),
+            Err(_) => [sign, "0.", &zeros(-exponent - 1), digits].concat(),
+        },
+        _ => {
+            let point = if digits.len() > 1 { "." } else { "" };
+            format!("{sign}{}{point}{}e{exponent:+}", &digits[..1], &digits[1..])
+        }
+    }
 }
 
 /// Adds two decimal numbers and formats the sum without trailing zeros.

@@ -10,11 +10,11 @@ pub enum UseKind {
     Transaction,
     BlockingCommand,
     Command,
-    /// A command that is split across groups instead of failing.
+    /// A read that works across groups, but more slowly.
     ScatteredCommand,
 }
 
-/// A transaction that would fail or lose its atomicity if database 0 were spread over groups.
+/// A transaction that would fail or be slower if database 0 were spread over groups.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WholeUse {
     pub kind: UseKind,
@@ -24,15 +24,12 @@ pub struct WholeUse {
 
 impl fmt::Display for WholeUse {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (subject, note) = match self.kind {
-            UseKind::Script => ("a script", ""),
-            UseKind::Transaction => ("a MULTI", ""),
-            UseKind::BlockingCommand => ("a blocking command", ""),
-            UseKind::Command => ("a command", ""),
-            UseKind::ScatteredCommand => {
-                ("a command such as MGET, MSET or DEL", ", which would only lose its atomicity")
-            }
+        let subject = match self.kind {
+            UseKind::Script => "a script",
+            UseKind::Transaction => "a MULTI",
+            UseKind::BlockingCommand => "a blocking command",
+            UseKind::Command | UseKind::ScatteredCommand => "a command",
         };
-        write!(formatter, "{subject} on {}{note}", self.keys)
+        write!(formatter, "{subject} on {}", self.keys)
     }
 }

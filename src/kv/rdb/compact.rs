@@ -83,9 +83,10 @@ impl<'a> Values<'a> {
             }
             0xf5.. => return Err(UNKNOWN_ENCODING),
         };
-        for _ in 0..trailer_len(before - text.len) {
-            text.byte()?;
-        }
+        let digits = trailer_len(before - text.len, Trailers::Current);
+        // Only the older form begins with a zero, and then it has one digit more.
+        let is_older = text.byte()? == 0;
+        text.skip((digits - u32::from(!is_older)).into())?;
         Ok(value)
     }
 
@@ -112,9 +113,29 @@ impl<'a> Values<'a> {
 const UNKNOWN_ENCODING: DecodeError = DecodeError::Malformed("an element has an unknown encoding");
 const NOT_AN_INTEGER: DecodeError = DecodeError::Malformed("an element is not an integer");
 
-/// Returns the length of the trailer that repeats the length of an element. The bounds are not all powers of two.
-fn trailer_len(len: u64) -> u32 {
-    1 + [128, 16_383, 2_097_151, 268_435_455].iter().filter(|bound| len >= **bound).count() as u32
+/// How many digits repeat the length of an element, if that is one of [`TRAILER_BOUNDS`]. A server misreads
+/// the other form.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Trailers {
+    /// As in Redis 8.8 and Valkey 9.1.
+    #[default]
+    Current,
+    /// One more, as in earlier versions.
+    Older,
+}
+
+/// The greatest lengths that 2, 3 and 4 digits can express.
+const TRAILER_BOUNDS: [u64; 3] = [16_383, 2_097_151, 268_435_455];
+
+/// Returns the length of the trailer that repeats the length of an element.
+fn trailer_len(len: u64, form: Trailers) -> u32 {
+    let is_longer = form == Trailers::Older && TRAILER_BOUNDS.contains(&len);
+    len.ilog2() / 7 + 1 + u32::from(is_longer)
+}
+
+/// Returns whether the [`Trailers`] differ for this string. At that length, its header has 5 bytes.
+pub fn has_two_forms(string: &[u8]) -> bool {
+    TRAILER_BOUNDS.contains(&(string.len() as u64 + 5))
 }
 
 /// Builds a listpack.
@@ -122,9 +143,14 @@ fn trailer_len(len: u64) -> u32 {
 pub struct Listpack {
     pub elements: Vec<u8>,
     count: usize,
+    trailers: Trailers,
 }
 
 impl Listpack {
+    pub fn new(trailers: Trailers) -> Listpack {
+        Listpack { trailers, ..Listpack::default() }
+    }
+
     pub fn push_integer(&mut self, integer: i64) {
         match integer {
             0..0x80 => self.push(&[integer as u8], &[]),
@@ -145,7 +171,7 @@ impl Listpack {
         let len = (header.len() + contents.len()) as u64;
         self.elements.extend_from_slice(header);
         self.elements.extend_from_slice(contents);
-        let digits = trailer_len(len);
+        let digits = trailer_len(len, self.trailers);
         let digit =
             |number: u32| (len >> (7 * (digits - 1 - number))) as u8 & 0x7f | u8::from(number > 0) << 7;
         self.elements.extend((0..digits).map(digit));

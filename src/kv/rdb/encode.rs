@@ -1,6 +1,6 @@
 //! Encodes values, in the plain types that do not depend on the server's settings.
 
-use super::compact::Listpack;
+use super::compact::{Listpack, Trailers, has_two_forms};
 use super::primitives::{write_length, write_string};
 use super::stream::HAS_SHARED_FIELDS;
 use super::{Dialect, Spool, types};
@@ -38,6 +38,8 @@ pub fn type_of(key_type: KeyType, field_ttls: Option<Dialect>) -> u8 {
 /// The only memory that grows is 16 bytes for each pending entry of the current group.
 pub struct Encoder<S> {
     spool: S,
+    /// `None` refuses an entry for which that matters.
+    pub trailers: Option<Trailers>,
     value_type: u8,
     stream: Stream,
 }
@@ -70,7 +72,12 @@ struct Node {
 
 impl<S: Spool> Encoder<S> {
     pub fn new(spool: S) -> Encoder<S> {
-        Encoder { spool, value_type: types::STRING, stream: Stream::default() }
+        Encoder {
+            spool,
+            trailers: Some(Trailers::Current),
+            value_type: types::STRING,
+            stream: Stream::default(),
+        }
     }
 
     /// Starts a value of `length` elements. The bytes of a string are then written to `out` directly.
@@ -171,11 +178,20 @@ impl<S: Spool> Encoder<S> {
     fn add_entry(&mut self, id: u128, fields: Vec<(JsonBytes, JsonBytes)>) -> io::Result<()> {
         let names = || fields.iter().map(|(name, _)| name);
         let pairs = fields.len() as i64;
+        let mut strings = fields.iter().flat_map(|(name, value)| [&name.0, &value.0]);
+        if let (None, Some(string)) = (self.trailers, strings.find(|string| has_two_forms(string))) {
+            return Err(io::Error::other(format!(
+                "a stream has a string of {} bytes, which Redis 8.8 and Valkey 9.1 store differently from earlier \
+                 versions; run `catstore export` with `--target current` for those, or `--target older`",
+                string.len()
+            )));
+        }
+        let trailers = self.trailers.unwrap_or_default();
         if self.stream.first_id == 0 {
             self.stream.first_id = id;
         }
         let start =
-            || Node { id, shared: names().cloned().collect(), count: 0, entries: Listpack::default() };
+            || Node { id, shared: names().cloned().collect(), count: 0, entries: Listpack::new(trailers) };
         let Node { id: base, shared, count, entries } = self.stream.node.get_or_insert_with(start);
         let is_shared = names().eq(shared.iter());
         entries.push_integer(if is_shared { HAS_SHARED_FIELDS } else { 0 });
@@ -198,7 +214,7 @@ impl<S: Spool> Encoder<S> {
 
     fn end_node(&mut self) -> io::Result<()> {
         let Some(Node { id, shared, count, entries }) = self.stream.node.take() else { return Ok(()) };
-        let mut header = Listpack::default();
+        let mut header = Listpack::new(self.trailers.unwrap_or_default());
         [count, 0, shared.len() as i64].into_iter().for_each(|integer| header.push_integer(integer));
         shared.iter().for_each(|name| header.push_string(&name.0));
         header.push_integer(0);

@@ -18,6 +18,7 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub use compact::Trailers;
 pub use encode::{Encoder, type_of};
 pub use file::{
     FileReader, FileWriter, KeyHeader, Record, dump_libraries, read_libraries, read_payload, seal_payload,

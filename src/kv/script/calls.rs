@@ -128,10 +128,10 @@ impl Arguments {
                     limits.check_arguments(0, total)?;
                     self.push(bytes);
                 }
-                // Comparing bits excludes negative zero.
-                Item::Number(number) if f64::from(number as i32).to_bits() == number.to_bits() => {
+                Item::Number(number) if f64::from(number as i32) == number => {
                     self.push(itoa::Buffer::new().format(number as i32).as_bytes());
                 }
+                Item::Number(number) if number.is_nan() && number.is_sign_negative() => self.push(b"-nan"),
                 Item::Number(number) => self.push(format_double(number).as_bytes()),
                 _ => return Err(CommandError::new(WRONG_TYPE).into()),
             }

@@ -169,6 +169,12 @@ impl ReplyBuilder<'_, '_> {
                 Reply::Error(CommandError::new("ERR reached lua stack limit"))
             }
             Item::Table(table) => self.table(table, depth + 1)?,
+            // Redis leaves a number that is out of range to the processor.
+            Item::Number(number)
+                if cfg!(target_arch = "x86_64") && (number.is_nan() || number >= i64::MAX as f64) =>
+            {
+                Reply::Integer(i64::MIN)
+            }
             Item::Number(number) => Reply::Integer(number as i64),
             Item::Boolean(false) | Item::Nil | Item::Null | Item::Function => Reply::Nil,
         })

@@ -34,7 +34,8 @@ fn assert_too_large(group: &mut Group, commands: impl IntoIterator<Item = Comman
 
 #[test]
 fn reads_check_the_time_before_each_seek() {
-    let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
+    let mut group =
+        Group::with_config(Config { max_packed_bytes: 0, max_compact_bytes: 0, ..Config::default() });
     group.run(command("SADD t a"));
     let read_slowly = |command: Command, budget| {
         let request = pipeline([Transaction::single(command)]);
@@ -92,8 +93,8 @@ fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
     let mut group = group_with_work_limit(100_000);
     let long = "x".repeat(4000);
     group.run(command(&format!("ZADD long 1 {long}")));
-    group.run(command(&format!("ZADD short 1 {}", &long[..1100])));
-    assert_too_large(&mut group, [command(&format!("ZDIFF 51 long {}", "short ".repeat(50)))]);
+    group.run(command(&format!("ZADD unpacked 1 {}", "y".repeat(9000))));
+    assert_too_large(&mut group, [command(&format!("ZDIFF 51 long {}", "unpacked ".repeat(50)))]);
     group.run(command(&format!("SADD packed {}", numbers(100))));
     assert_too_large(&mut group, [command(&format!("SINTERCARD 50 {} LIMIT 1", "packed ".repeat(50)))]);
     assert_too_large(&mut group, vec![increment(&long); 50]);

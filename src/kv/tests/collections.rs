@@ -46,6 +46,40 @@ fn garbage(group: &Group) -> usize {
 }
 
 #[test]
+fn collection_is_packed_by_the_command_that_creates_it() {
+    let tables =
+        |group: &Group| verify::layout_of(&group.rows()[&keys::record(b"a")]).unwrap().tables.iter().count();
+    let pairs = |count| String::from_iter((0..count).map(|number| format!("{number} member{number:030} ")));
+    for (create, change, read) in [
+        ("HSET", "HSET a 7 x", "HGET a 8"),
+        ("HSET", "HDEL a 7", "HGET a 8"),
+        ("HSET", "EXPIRE a 200", "HGETALL a"),
+        ("SADD", "SADD a x", "SISMEMBER a 8"),
+        ("SADD", "SREM a 7", "SISMEMBER a 8"),
+        ("SADD", "EXPIRE a 200", "SCARD a"),
+        ("ZADD", "ZADD a 100 x", "ZRANGE a 0 50 WITHSCORES"),
+    ] {
+        let mut group = Group::new();
+        group.run(command(&format!("{create} a {}", pairs(60))));
+        group.run(command("EXPIRE a 100"));
+        assert_eq!((tables(&group), garbage(&group)), (0, 0), "{create}");
+        let before = group.run(command(read));
+        group.run(command(change));
+        assert_eq!((tables(&group), garbage(&group)), (1, 0), "{change}");
+        assert_eq!(group.run(command(read)), before, "{change}");
+        group.run(command("EXPIRE a 300"));
+        assert!(group.entry_bytes < 1000, "after {change}, EXPIRE logged {} bytes", group.entry_bytes);
+    }
+    for (count, expected) in [(128, 0), (129, 1)] {
+        for create in ["HSET", "ZADD"] {
+            let mut group = Group::new();
+            group.run(command(&format!("{create} a {}", pairs(count))));
+            assert_eq!((tables(&group), garbage(&group)), (expected, 0), "{create} of {count}");
+        }
+    }
+}
+
+#[test]
 fn small_collection_is_deleted_inline() {
     let mut group = Group::new();
     group.multi([fill_hash("a", 50), fill_list("b", 50), delete("b")]).unwrap();
@@ -106,7 +140,8 @@ fn background_deletion_takes_smaller_steps_on_a_slow_leader() {
 
 #[test]
 fn members_move_away_from_their_tombstones() {
-    let mut group = Group::with_config(Config { max_packed_bytes: 0, ..Config::default() });
+    let mut group =
+        Group::with_config(Config { max_packed_bytes: 0, max_compact_bytes: 0, ..Config::default() });
     let tables = |group: &Group| {
         let layout = verify::layout_of(&group.rows()[&keys::record(b"a")]).unwrap();
         layout.tables.iter().map(|table| table.id).collect::<Vec<_>>()

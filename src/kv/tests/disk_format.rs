@@ -50,8 +50,13 @@ impl Transcript {
     fn new() -> Transcript {
         // Use low limits so that a small amount of data exercises the encodings for large collections.
         let tree = TreeSizes { root: 64, ..TreeSizes::default() };
-        let group =
-            Group::with_config(Config { max_packed_bytes: 64, step_rows: 2, tree, ..Config::default() });
+        let group = Group::with_config(Config {
+            max_packed_bytes: 64,
+            max_compact_bytes: 64,
+            step_rows: 2,
+            tree,
+            ..Config::default()
+        });
         let mut transcript =
             Transcript { group, lines: vec![], rows: Rows::new(), seen_kinds: BTreeSet::new() };
         transcript.lines.push("\n## A new group".into());

@@ -69,6 +69,36 @@ impl Tree {
         self.write(store, Target::Before(self.len), key, value)
     }
 
+    /// Like [`Tree::append`] for each key and value, but fills a leaf at a time.
+    pub fn append_all<K: AsRef<[u8]>>(
+        &mut self,
+        store: &dyn PageStore,
+        elements: &[(K, Blob)],
+    ) -> Result<(), Failure> {
+        let mut rest = elements;
+        while let Some(((key, value), after)) = rest.split_first() {
+            // This element may begin a new leaf.
+            self.append(store, key.as_ref(), value.clone())?;
+            if after.is_empty() {
+                break;
+            }
+            let mut room =
+                self.sizes.page.saturating_sub(self.at(store, self.len - 1, |last| Ok(last.page.size()))?);
+            let cells =
+                after.iter().map(|(key, value)| LeafCell { key: key.as_ref(), value, overflow: None });
+            let cells = Vec::from_iter(cells.take_while(|cell| {
+                let fits = cell.size_in_page() <= room && cell.total().bytes <= self.sizes.element as u64;
+                room = room.saturating_sub(cell.size_in_page());
+                fits
+            }));
+            if !cells.is_empty() {
+                self.write_cells(store, Target::Before(self.len), &cells)?;
+            }
+            rest = &after[cells.len()..];
+        }
+        Ok(())
+    }
+
     /// Adds or overwrites the element with `key`.
     pub fn put(&mut self, store: &dyn PageStore, key: &[u8], value: Blob) -> Result<(), Failure> {
         self.write(store, Target::Key(key), key, value)
@@ -115,10 +145,20 @@ impl Tree {
             self.changes.overflow.insert(overflow.number, (row, overflow.checksum));
             LeafCell { key: prefix, value: &[], overflow: Some(overflow) }
         };
+        self.write_cells(store, target, &[cell])
+    }
+
+    /// Several `cells` must fit into their leaf.
+    fn write_cells(
+        &mut self,
+        store: &dyn PageStore,
+        target: Target<'_>,
+        cells: &[LeafCell<'_>],
+    ) -> Result<(), Failure> {
         self.changes.has_new_elements = true;
         let old = std::mem::take(&mut self.root);
-        let written = self.write_below(store, (&old, self.len), target, &cell, Edges::BOTH)?;
-        self.len += 1 - written.replaced.count;
+        let written = self.write_below(store, (&old, self.len), target, cells, Edges::BOTH)?;
+        self.len += cells.len() as u64 - written.replaced.count;
         self.set_root(store, &old, written.page, written.edges.end())
     }
 
@@ -127,7 +167,7 @@ impl Tree {
         store: &dyn PageStore,
         (page, count): (&Page, u64),
         target: Target<'_>,
-        cell: &LeafCell<'_>,
+        cells: &[LeafCell<'_>],
         edges: Edges,
     ) -> Result<Written, Failure> {
         if page.level() == 0 {
@@ -140,8 +180,12 @@ impl Tree {
                 },
             };
             let replaced = self.release_cells(page, range.clone())?;
-            let page = page.splice(range.clone(), &[*cell]);
-            return Ok(Written { edges: edges.of_cell(&page, range.start), page, replaced });
+            let page = page.splice(range.clone(), cells);
+            return Ok(Written {
+                edges: edges.of_cell(&page, range.start + cells.len() - 1),
+                page,
+                replaced,
+            });
         }
         let (index, target) = match target {
             Target::Before(rank) => {
@@ -155,8 +199,8 @@ impl Tree {
         let child = page.branch_cell(index)?;
         let loaded = self.load(store, page, &child)?;
         let edges = edges.of_cell(page, index);
-        let written = self.write_below(store, (&loaded, child.total.count), target, cell, edges)?;
-        let total = child.total + cell.total() - written.replaced;
+        let written = self.write_below(store, (&loaded, child.total.count), target, cells, edges)?;
+        let total = cells.iter().fold(child.total, |total, cell| total + cell.total()) - written.replaced;
         let page = self.store_child(
             (page, index..index + 1),
             BranchCell { total, ..child },

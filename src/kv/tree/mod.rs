@@ -129,11 +129,6 @@ pub struct Element<'a> {
 }
 
 impl Element<'_> {
-    /// Returns the size of the key and the value in bytes.
-    pub fn size(&self) -> u64 {
-        self.cell.total().bytes
-    }
-
     pub fn key(&self) -> Result<Blob, Failure> {
         match self.cell.overflow.filter(|overflow| overflow.key_bytes > 0) {
             None => Ok(Blob(self.page.bytes().slice_ref(self.cell.key))),
@@ -277,23 +272,60 @@ impl Tree {
     ) -> Result<(), Failure> {
         match ranks.start..ranks.end.min(self.len) {
             ranks if ranks.is_empty() => Ok(()),
-            ranks => self.scan_page(store, (&self.root, self.len), ranks, order, &mut visit).map(drop),
+            ranks => {
+                self.scan_page(store, (&self.root, self.len), (ranks, order), |_| true, &mut visit).map(drop)
+            }
         }
     }
 
-    /// `ranks` is relative to the page, which has `count` elements, and is not empty.
+    /// Returns the first key that consists of `skipped` bytes and then `suffix`. This looks at every element.
+    pub fn find_suffix(
+        &self,
+        store: &dyn PageStore,
+        skipped: usize,
+        suffix: &[u8],
+    ) -> Result<Option<Blob>, Failure> {
+        let length = skipped + suffix.len();
+        // Similar names tend to differ at the end.
+        let may_match = |cell: &LeafCell<'_>| match cell.overflow {
+            Some(overflow) if !cell.has_whole_key() => cell.key.len() + overflow.key_bytes as usize == length,
+            _ => {
+                cell.key.len() == length
+                    && cell.key[skipped..].last() == suffix.last()
+                    && cell.key.ends_with(suffix)
+            }
+        };
+        let mut found = None;
+        let mut visit = |element: &Element<'_>| {
+            found = Some(element.key()?).filter(|key| key.ends_with(suffix));
+            Ok(if found.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        };
+        if self.len > 0 {
+            let _ = self.scan_page(
+                store,
+                (&self.root, self.len),
+                (0..self.len, Order::Ascending),
+                may_match,
+                &mut visit,
+            )?;
+        }
+        Ok(found)
+    }
+
+    /// `ranks` is relative to the page, which has `count` elements, and is not empty. Only `wanted` cells are visited.
     fn scan_page(
         &self,
         store: &dyn PageStore,
         (page, count): (&Page, u64),
-        mut ranks: Range<u64>,
-        order: Order,
+        (mut ranks, order): (Range<u64>, Order),
+        wanted: impl Fn(&LeafCell<'_>) -> bool + Copy,
         visit: &mut Visitor<'_>,
     ) -> Result<ControlFlow<()>, Failure> {
         if page.level() == 0 {
             store.charge(self.unsaved_bytes)?;
             while let Some(rank) = order.next(&mut ranks) {
-                if visit(&self.element(store, page, rank as usize)?)?.is_break() {
+                let cell = page.leaf_cell(rank as usize)?;
+                if wanted(&cell) && visit(&Element { tree: self, store, page, cell })?.is_break() {
                     return Ok(ControlFlow::Break(()));
                 }
             }
@@ -306,7 +338,7 @@ impl Tree {
             let end = first + child.total.count;
             let within = ranks.start.saturating_sub(first)..ranks.end.min(end) - first;
             let loaded = self.load(store, page, &child)?;
-            let flow = self.scan_page(store, (&loaded, child.total.count), within, order, visit)?;
+            let flow = self.scan_page(store, (&loaded, child.total.count), (within, order), wanted, visit)?;
             match order {
                 Order::Ascending if flow.is_continue() && end < ranks.end => {
                     index += 1;

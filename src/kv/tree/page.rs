@@ -92,6 +92,13 @@ impl LeafCell<'_> {
         Total { count: 1, bytes: inline + self.overflow.map_or(0, |overflow| overflow.size()) }
     }
 
+    /// Returns the bytes that the cell adds to a page.
+    pub fn size_in_page(&self) -> usize {
+        let mut count = ByteCount(size_of::<u16>());
+        self.encode(&mut count);
+        count.0
+    }
+
     pub fn has_whole_key(&self) -> bool {
         self.overflow.is_none_or(|overflow| overflow.key_bytes == 0)
     }

@@ -119,6 +119,12 @@ proptest! {
                 _ => range.start,
             };
             match kind {
+                15 => {
+                    let values = (0..count % 40).map(|index| Blob::from(value[..index.min(value.len())].to_vec()));
+                    let elements = Vec::from_iter(values.map(|value| (Blob::default(), value)));
+                    tree.append_all(&rows, &elements).unwrap();
+                    model.extend(elements);
+                }
                 0..28 => {
                     tree.insert(&rows, rank as u64, value.clone()).unwrap();
                     model.insert(rank, (Blob::default(), value));
@@ -163,7 +169,14 @@ proptest! {
                     tree.append(&rows, &key, value.clone()).unwrap();
                     model.insert(key, value);
                 }
-                3..30 => {
+                3 => {
+                    let last = keys.last().unwrap_or(&key);
+                    let element = |index| (Blob::from([&last[..], &[index]].concat()), value.clone());
+                    let elements = Vec::from_iter((0..count as u8 % 40).map(element));
+                    tree.append_all(&rows, &elements).unwrap();
+                    model.extend(elements);
+                }
+                4..30 => {
                     tree.put(&rows, &key, value.clone()).unwrap();
                     model.insert(key, value);
                 }

@@ -49,6 +49,7 @@ pub struct Budget<'a> {
     taken_rows: Cell<u64>,
     hits: Cell<u32>,
     misses: Cell<u32>,
+    has_script_flush: Cell<bool>,
 }
 
 impl<'a> Budget<'a> {
@@ -72,6 +73,7 @@ impl<'a> Budget<'a> {
             taken_rows: Cell::new(0),
             hits: Cell::new(0),
             misses: Cell::new(0),
+            has_script_flush: Cell::new(false),
         }
     }
 
@@ -127,10 +129,19 @@ impl<'a> Budget<'a> {
         counter.set(counter.get().wrapping_add(1));
     }
 
+    pub fn count_script_flush(&self) {
+        self.has_script_flush.set(true);
+    }
+
     /// Returns what was done since the last call.
     pub fn take_work(&self) -> Work {
         let rows = self.rows.get() - self.taken_rows.replace(self.rows.get());
-        Work { rows, hits: self.hits.take(), misses: self.misses.take() }
+        Work {
+            rows,
+            hits: self.hits.take(),
+            misses: self.misses.take(),
+            has_script_flush: self.has_script_flush.take(),
+        }
     }
 
     /// Returns the work so far. A step of pattern matching counts as a byte.

@@ -91,8 +91,10 @@ pub struct Config {
     pub batch_time_us: u64,
     /// The number of rows of one kind that a cleanup or migration step visits.
     pub step_rows: usize,
-    /// Maximum size of the fields that a hash or set keeps in its header. Every write logs the entire header.
+    /// Maximum size of a hash, set or sorted set without a row for each member. Every write logs the entire header.
     pub max_packed_bytes: usize,
+    /// Replaces `max_packed_bytes` for the command that creates the collection.
+    pub max_compact_bytes: usize,
     /// The rows of more elements than this are deleted in the background.
     pub max_inline_delete_rows: u64,
     /// The members of a collection are moved to a new table after this many deletions, plus the second number for each
@@ -148,6 +150,13 @@ pub trait Audience: std::fmt::Debug + Send + Sync {
 
     /// Sends `messages` in the background.
     fn publish(&self, messages: Vec<Message>);
+
+    /// Returns whether a transaction may publish. Before the first one, the other nodes must learn that this process
+    /// could end between a commit and its messages, and the first call tells them.
+    fn is_ready(&self) -> bool;
+
+    /// Disconnects the subscribers, because the messages of a transaction that may have committed were not sent.
+    fn report_loss(&self);
 }
 
 impl Default for Config {
@@ -183,6 +192,7 @@ impl Default for Config {
             batch_time_us: 20_000,
             step_rows: 4000,
             max_packed_bytes: 1024,
+            max_compact_bytes: 8 << 10,
             max_inline_delete_rows: 128,
             max_ignored_tombstones: 512,
             max_tombstones_per_row: 4,

@@ -21,9 +21,11 @@ mod policies;
 mod published;
 pub mod reclaim;
 mod records;
+pub mod sample;
 pub mod strings;
 pub mod verify;
 mod whole;
+mod withdrawals;
 
 pub use budget::{Budget, TIME_HINT, size_hint};
 pub use clients::deletions::DeletionHistory;
@@ -35,9 +37,10 @@ pub use overlay::Overlay;
 pub use policies::Shortage;
 pub use published::{Published, head};
 pub use reclaim::expiry::ExpiryCursors;
-pub use records::{KeyEntry, is_expired, store_plain};
+pub use records::{KeyEntry, Stored, is_expired, store_plain};
+pub use withdrawals::WithdrawalHistory;
 
-use super::model::entry::{Change, Instruction};
+use super::model::entry::{Change, Instruction, Withdrawal};
 use super::model::migrations::{Migrations, Throttle};
 use super::model::{
     ArchiveHold, ControlState, Counters, DatabaseCounts, Failure, Key, KeyCount, Message, Notification,
@@ -107,6 +110,8 @@ pub struct StateChanges {
     pub control: Option<ControlState>,
     /// See [`Txn::require_disk_space`].
     pub grows: bool,
+    /// Those that [`Txn::log_withdrawals`] has left for a later entry.
+    pub withdrawals: Vec<Withdrawal>,
 }
 
 /// How the [`Throttle`] of a migration applies to a transaction.
@@ -154,6 +159,14 @@ pub struct Txn<'a> {
     notify_flags: NotifyFlags,
     /// The ID of the [lock](crate::kv::model::Lock) that the transaction has claimed.
     pub held_lock: Option<u64>,
+    /// Set during a command on consumer groups, whose changes to a stream `WATCH` ignores.
+    pub spares_watchers: bool,
+    /// See [`Txn::withdraw`].
+    pub withdrawals: Vec<Withdrawal>,
+    /// Those that an undo has not read. The end of its transaction removes their elements again.
+    pub missed_withdrawals: Vec<Withdrawal>,
+    /// `None` for a read from a snapshot.
+    pub withdrawal_history: Option<&'a mut WithdrawalHistory>,
     /// Set if the transaction could mark database 0.
     footprint: Option<Box<whole::Footprint>>,
 }
@@ -189,6 +202,10 @@ impl<'a> Txn<'a> {
             is_refused_when_full: false,
             last_counted: None,
             held_lock: None,
+            spares_watchers: false,
+            withdrawals: Vec::new(),
+            missed_withdrawals: Vec::new(),
+            withdrawal_history: None,
             footprint: None,
             notify_flags: NotifyFlags(
                 environment.applied.config.notify_flags.load(Ordering::Relaxed) | state.control.notify_flags,
@@ -201,7 +218,13 @@ impl<'a> Txn<'a> {
             if let Cow::Owned(value) = value { Some(value) } else { None }
         }
         let GroupState { counters, slots, control } = self.state;
-        StateChanges { counters, slots: modified(slots), control: modified(control), grows: self.grows }
+        StateChanges {
+            counters,
+            slots: modified(slots),
+            control: modified(control),
+            grows: self.grows,
+            withdrawals: self.withdrawals,
+        }
     }
 
     /// Runs `action`, and rolls back its writes if it fails with [`Failure::Command`]. Calls must not be nested.
@@ -645,6 +668,13 @@ impl<'a> Txn<'a> {
     /// Publishes `message` once the transaction has committed.
     pub fn publish(&mut self, message: &Message) -> Result<(), Failure> {
         message.check(self.caller)?;
+        if self.overlay.messages.is_empty()
+            && self.config().audience.get().is_some_and(|audience| !audience.is_ready())
+        {
+            let error =
+                Error::new(ErrorCode::NoQuorum, "no other node has confirmed that this one publishes");
+            return Err(Failure::Retry(error.hint("retry in a moment")));
+        }
         self.budget.charge_message(message)?;
         self.overlay.messages.push(message.clone().among(self.caller));
         Ok(())

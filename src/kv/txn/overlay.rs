@@ -318,8 +318,16 @@ impl Overlay {
     }
 
     pub fn push_undone_element(&mut self, key: Blob, name: Blob) {
-        self.sizes.pending_bytes += (size_of::<Instruction>() + key.len() + name.len()) as u64;
-        self.instructions.push(Instruction::UndoneElement { key, name });
+        self.push_sized(
+            size_of::<Instruction>() + key.len() + name.len(),
+            Instruction::UndoneElement { key, name },
+        );
+    }
+
+    /// Adds an instruction that counts as `bytes` toward the size of the transaction.
+    pub fn push_sized(&mut self, bytes: usize, instruction: Instruction) {
+        self.sizes.pending_bytes += bytes as u64;
+        self.instructions.push(instruction);
     }
 
     /// Returns a page that was written with [`Overlay::write_page`]. The inner `None` means that it was deleted.

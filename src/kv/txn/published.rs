@@ -26,12 +26,23 @@ pub struct Published {
     pub config: Arc<Config>,
     pub pins: Arc<ChunkPins>,
     pub evictor: Arc<Evictor>,
+    pub estimates: Arc<Estimates>,
     /// [`Config::random_seed`] plus the number of calls to [`super::Txn::random`] on this replica.
     pub random_draws: Arc<AtomicU64>,
     /// The last [unique time](super::Txn::unique_time_us) of this replica, in microseconds on the group clock.
     pub last_unique_us: Arc<AtomicU64>,
     /// The number of rows that reads from snapshots have visited on this replica.
     pub rows_read: Arc<AtomicU64>,
+}
+
+/// The results of `PFCOUNT`, by the version and the checksum of the key. Redis writes them into the value instead.
+#[derive(Debug)]
+pub struct Estimates(pub quick_cache::sync::Cache<(u64, u32), i64>);
+
+impl Default for Estimates {
+    fn default() -> Estimates {
+        Estimates(quick_cache::sync::Cache::new(4096))
+    }
 }
 
 impl Published {

@@ -15,7 +15,7 @@ use crate::kv::model::{
     check_value_size,
 };
 use crate::store::keys::{self, RowKey};
-use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, checksum};
+use crate::store::record::{self, CHUNK_SIZE, ChunkLayout, Meta, Record, ValueType, checksum};
 use bytes::{Buf as _, Bytes};
 use std::ops::Range;
 
@@ -167,6 +167,15 @@ impl Txn<'_> {
         time <= self.now() && self.held_lock.is_none()
     }
 
+    /// Returns whether `entry` is absent, and is known to have been so since the group had this `version`.
+    pub fn is_absent_since(&self, entry: &KeyEntry<'_>, version: u64) -> Result<bool, Failure> {
+        let deletions = self.deletions.as_ref().ok_or(Failure::NeedsLog)?;
+        // A record that had already expired by then does not count as a change.
+        Ok(!entry.exists()
+            && entry.stored_meta().is_none_or(|meta| meta.version <= version)
+            && !deletions.may_have_existed_since(entry.key, version))
+    }
+
     /// Looks up a key, after checking that the caller may use it and that the group serves it.
     #[inline]
     pub fn lookup<'k>(&mut self, key: &'k Key) -> Result<KeyEntry<'k>, Failure> {
@@ -183,6 +192,13 @@ impl Txn<'_> {
             }
         }
         Ok(KeyEntry { key, row, stored, is_hidden })
+    }
+
+    /// Like [`Txn::lookup`], for the `record` that a scan has found, and without an access check.
+    pub fn scanned_entry<'k>(&self, key: &'k Key, record: &[u8]) -> Result<KeyEntry<'k>, Failure> {
+        let row = keys::record_inline(key);
+        let stored = Stored::decode(&row, Bytes::copy_from_slice(record))?;
+        Ok(KeyEntry { key, row, is_hidden: self.is_hidden(key, &stored.meta), stored: Some(stored) })
     }
 
     /// Like [`Txn::lookup`], but fails if the key exists and is not a string.
@@ -222,10 +238,28 @@ impl Txn<'_> {
                 Err(Error::new(ErrorCode::Corrupt, "a stored value does not match its checksum").into())
             }
             Body::Indirect { row, record } => {
-                let resolved = self.view().value_log().resolve(&row, &record)?;
+                let resolved = self.view().resolve(&row, &record)?;
                 Ok(Blob(Record::decode_unverified(resolved.into_owned())?.into_value()))
             }
         }
+    }
+
+    /// Like [`Txn::read_body`], for a range within the value.
+    fn read_body_range(&self, meta: &Meta, body: &Body, range: Range<usize>) -> Result<Blob, Failure> {
+        if range.len() as u64 == meta.size {
+            return self.read_body(meta, body.clone());
+        }
+        if let Body::Indirect { row, record } = body {
+            // The first range of a value reads all of it, which only the time limit accounts for.
+            self.budget.check_time()?;
+            self.budget.charge_work(range.len() as u64)?;
+            if let Some(bytes) = self.view().value_log().read_range(row, record, &range) {
+                return Ok(bytes.into());
+            }
+        }
+        // A slice would keep the whole value in memory.
+        let value = self.read_body(meta, body.clone())?;
+        Ok(value.get(range).ok_or_else(missing_part)?.to_vec().into())
     }
 
     /// Reads the value of a row in the record format. The row must exist, and must not be the chunked record of a key.
@@ -279,9 +313,7 @@ impl Txn<'_> {
             return blocks::read(self, entry, range);
         }
         let Some(layout) = meta.chunks else {
-            // A slice would keep the whole value in memory.
-            let value = self.read_body(meta, body.clone())?;
-            return Ok(value[range.start as usize..range.end as usize].to_vec().into());
+            return self.read_body_range(meta, body, range.start as usize..range.end as usize);
         };
         self.read_chunks(entry.slot(), layout, range)
     }
@@ -292,10 +324,14 @@ impl Txn<'_> {
         let chunk_size = u64::from(layout.chunk_size);
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         for number in range.start / chunk_size..range.end.div_ceil(chunk_size) {
-            let chunk = self.load_row_value(&keys::chunk(slot, layout.upload, number as u32))?;
-            let within =
-                |offset: u64| offset.saturating_sub(number * chunk_size).min(chunk.len() as u64) as usize;
-            bytes.extend_from_slice(&chunk[within(range.start)..within(range.end)]);
+            let row = keys::chunk(slot, layout.upload, number as u32);
+            let Stored { meta, body, .. } = self.load(&row)?.ok_or_else(missing_part)?;
+            let within = |offset: u64| offset.saturating_sub(number * chunk_size).min(meta.size) as usize;
+            bytes.extend_from_slice(&self.read_body_range(
+                &meta,
+                &body,
+                within(range.start)..within(range.end),
+            )?);
         }
         Ok(bytes.into())
     }
@@ -505,6 +541,9 @@ impl Txn<'_> {
 
     /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, entry: &KeyEntry<'_>, change: Change) -> Result<bool, Failure> {
+        if change == Change::Delete && !entry.exists() {
+            self.withdraw(entry.key, None);
+        }
         if let Some(stored) = &entry.stored {
             self.delete_record(entry.key, stored, if entry.is_hidden { Change::Expired } else { change })?;
         }
@@ -610,6 +649,12 @@ impl Txn<'_> {
         self.check_lock(entry.key)?;
         meta.version = self.next_version();
         meta.modified = self.wall_clock();
+        if meta.value_type == ValueType::Stream
+            && !(self.spares_watchers && entry.exists())
+            && let Some(deletions) = &mut self.deletions
+        {
+            deletions.record(entry.key, meta.version);
+        }
         if let Some(fields) = &mut meta.field_expiry {
             // An earlier time could lie before the cursor of the expiry scan.
             fields.first = fields.first.max(self.now());

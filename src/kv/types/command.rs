@@ -174,22 +174,13 @@ impl Command {
         }
     }
 
-    /// Whether [`Command::scatter`] can split the command.
-    pub fn can_scatter(&self) -> bool {
-        match self {
-            Command::String(command) => command.gather().is_some(),
-            Command::Key(command) => command.gather().is_some(),
-            _ => false,
-        }
-    }
-
-    /// Splits a command whose keys are independent of each other into one command per key, preserving their order.
-    pub fn scatter(&self) -> Option<(Vec<Command>, Gather)> {
-        match self {
-            Command::String(command) => command.gather().map(|gather| (command.split(), gather)),
-            Command::Key(command) => command.gather().map(|gather| (command.split(), gather)),
-            _ => None,
-        }
+    /// Whether the command works on keys of several groups. No write does, because it would not be atomic.
+    pub fn may_span_groups(&self) -> bool {
+        matches!(
+            self,
+            Command::String(StringCommand::GetMany(_))
+                | Command::Key(KeyCommand::Exists(_) | KeyCommand::Versions(_))
+        )
     }
 
     /// Returns a lower bound on the size of the largest value that the command stores, in bytes.
@@ -299,37 +290,5 @@ impl From<UndoCommand> for Command {
 impl From<Set> for Command {
     fn from(set: Set) -> Command {
         Command::String(StringCommand::Set(set))
-    }
-}
-
-/// How the replies to the parts of a scattered command are combined.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Gather {
-    /// Concatenates arrays.
-    Concatenate,
-    /// Adds up integers.
-    Sum,
-    /// Replies `OK`.
-    Ok,
-}
-
-impl Gather {
-    /// Combines `replies`, which must be in the same order as the keys. The first error becomes the result.
-    pub fn merge(self, replies: impl IntoIterator<Item = Reply>) -> Reply {
-        let mut elements = Vec::new();
-        let mut sum = 0;
-        for reply in replies {
-            match reply {
-                Reply::Error(_) => return reply,
-                Reply::Array(array) => elements.extend(array),
-                Reply::Integer(count) => sum += count,
-                _ => {}
-            }
-        }
-        match self {
-            Gather::Concatenate => Reply::Array(elements),
-            Gather::Sum => Reply::Integer(sum),
-            Gather::Ok => Reply::Ok,
-        }
     }
 }

@@ -539,6 +539,7 @@ fn expire(
     let time = limit_deadline(txn, expiry.resolve(txn));
     update_each(txn, hash, fields, expiry_event(txn, Some(time)), |txn, hash, field| {
         let reply = match deadline(txn, hash, field)? {
+            Err(NO_FIELD) if txn.is_past(time) => hash.remove(txn, field).map(|_| NO_FIELD)?,
             Err(NO_FIELD) => NO_FIELD,
             current if !flags.allow(current.ok(), time) => 0,
             _ => hash.set_deadline(txn, field, Some(time)).map(|()| if txn.is_past(time) { 2 } else { 1 })?,
@@ -561,7 +562,7 @@ fn get_expire(txn: &mut Txn<'_>, hash: Hash<'_>, fields: &[Blob], ttl: Ttl) -> R
             Ttl::Never => deadline(txn, hash, field)?.is_ok(),
             Ttl::Until(_) => reply != Reply::Nil,
         };
-        if has_effect {
+        if has_effect || time.is_some_and(|time| txn.is_past(time)) {
             hash.set_deadline(txn, field, time)?;
         }
         Ok((reply, has_effect))

@@ -67,7 +67,7 @@ impl HyperLogLogCommand {
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         let (key, reply) = match self {
-            Self::Count(_) => return Ok(Reply::Integer(union(txn, self.keys())?.estimate())),
+            Self::Count(keys) => return count(txn, keys).map(Reply::Integer),
             Self::Add { key, elements } => {
                 if add(txn, key, elements)? {
                     (key, Reply::Integer(1))
@@ -76,7 +76,7 @@ impl HyperLogLogCommand {
                 }
             }
             Self::Merge { destination, .. } => {
-                let sketch = union(txn, self.keys())?;
+                let sketch = union(txn, Sketch::empty(), self.keys())?;
                 let entry = txn.lookup(destination)?;
                 store_plain(txn, &entry, sketch.encode().into(), entry.expires())?;
                 (destination, Reply::Ok)
@@ -90,19 +90,49 @@ impl HyperLogLogCommand {
 pub(crate) fn registers_of(string: &[u8]) -> Option<Vec<u8>> {
     let mut sketch = Sketch::empty();
     sketch.merge_string(string, string.len() as u64).ok()?;
-    Some(sketch.registers)
+    Some(sketch.into_registers())
 }
 
-/// A decoded HyperLogLog.
-struct Sketch {
-    registers: Vec<u8>,
-    /// A dense string never becomes sparse again.
-    is_dense: bool,
+/// A decoded HyperLogLog. A dense one never becomes sparse again.
+enum Sketch {
+    /// The index and the value of each register that is not zero, in order.
+    Sparse(Vec<(u16, u8)>),
+    Dense(Vec<u8>),
 }
 
 impl Sketch {
     fn empty() -> Sketch {
-        Sketch { registers: vec![0; REGISTERS], is_dense: false }
+        Sketch::Sparse(Vec::new())
+    }
+
+    fn into_registers(self) -> Vec<u8> {
+        match self {
+            Sketch::Dense(registers) => registers,
+            Sketch::Sparse(set) => {
+                let mut registers = vec![0; REGISTERS];
+                set.into_iter().for_each(|(index, value)| registers[usize::from(index)] = value);
+                registers
+            }
+        }
+    }
+
+    /// Raises the registers in `set`, which is in any order. Returns whether one has changed.
+    fn raise(&mut self, set: impl Iterator<Item = (u16, u8)>) -> bool {
+        match self {
+            Sketch::Dense(registers) => set.fold(false, |is_changed, (index, value)| {
+                let register = &mut registers[usize::from(index)];
+                is_changed | (std::mem::replace(register, value.max(*register)) < value)
+            }),
+            Sketch::Sparse(own) => {
+                let sum = |set: &[(u16, u8)]| set.iter().map(|(_, value)| u32::from(*value)).sum::<u32>();
+                let before = sum(own);
+                own.extend(set);
+                // The stable sort merges runs that are sorted already.
+                own.sort_by_key(|(index, value)| (*index, std::cmp::Reverse(*value)));
+                own.dedup_by_key(|(index, _)| *index);
+                sum(own) > before
+            }
+        }
     }
 
     /// Raises each register to its value in the key, if that exists.
@@ -110,73 +140,61 @@ impl Sketch {
         if !entry.exists() {
             return Ok(());
         }
-        txn.budget.charge_work(REGISTERS as u64)?;
+        txn.budget.charge_work(entry.size().min(REGISTERS as u64))?;
         // No opcode takes more than two bytes for a register.
         let string = txn.read_range(entry, 0..entry.size().min((HEADER_LEN + 2 * REGISTERS + 1) as u64))?;
         Ok(self.merge_string(&string, entry.size())?)
     }
 
     fn merge_string(&mut self, string: &[u8], length: u64) -> Result<(), CommandError> {
-        if !is_dense(string, length)? {
-            return self.merge_sparse(&string[HEADER_LEN..]).ok_or(CORRUPT);
+        let body = if is_dense(string, length)? {
+            &string[HEADER_LEN..]
+        } else {
+            self.raise(decode_sparse(&string[HEADER_LEN..]).ok_or(CORRUPT)?.into_iter());
+            return Ok(());
+        };
+        let mut registers = std::mem::replace(self, Sketch::empty()).into_registers();
+        let mut unpacked = vec![0; REGISTERS];
+        for (four, [a, b, c]) in unpacked.as_chunks_mut().0.iter_mut().zip(body.as_chunks().0) {
+            let bits = u32::from_le_bytes([*a, *b, *c, 0]);
+            let spread = bits & 0x3f | bits << 2 & 0x3f00 | bits << 4 & 0x3f_0000 | bits << 6 & 0x3f00_0000;
+            *four = spread.to_le_bytes();
         }
-        self.is_dense = true;
-        for (registers, bytes) in self.registers.chunks_mut(4).zip(string[HEADER_LEN..].chunks(3)) {
-            let bits = u32::from_le_bytes([bytes[0], bytes[1], bytes[2], 0]);
-            for (number, register) in registers.iter_mut().enumerate() {
-                *register = (*register).max((bits >> (6 * number)) as u8 & 63);
-            }
-        }
+        registers.iter_mut().zip(unpacked).for_each(|(register, value)| *register = value.max(*register));
+        *self = Sketch::Dense(registers);
         Ok(())
     }
 
-    fn merge_sparse(&mut self, opcodes: &[u8]) -> Option<()> {
-        let mut opcodes = opcodes.iter().copied();
-        let mut rest = &mut self.registers[..];
-        while let Some(opcode) = opcodes.next() {
-            let (value, length) = match opcode {
-                0x00..0x40 => (0, usize::from(opcode)),
-                0x40..0x80 => (0, usize::from(opcode & 63) << 8 | usize::from(opcodes.next()?)),
-                0x80.. => ((opcode >> 2 & 31) + 1, usize::from(opcode & 3)),
-            };
-            let run = rest.split_off_mut(..=length)?;
-            run.iter_mut().for_each(|register| *register = value.max(*register));
+    fn encode(self) -> Vec<u8> {
+        if let Sketch::Sparse(set) = &self
+            && let Some(string) = encode_sparse(set)
+        {
+            return string;
         }
-        rest.is_empty().then_some(())
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        let sparse = (!self.is_dense).then(|| self.encode_sparse()).flatten();
-        sparse.unwrap_or_else(|| {
-            let mut string = header(true);
-            for registers in self.registers.chunks(4) {
-                let bits = registers.iter().rev().fold(0, |bits, register| bits << 6 | u32::from(*register));
-                string.extend_from_slice(&bits.to_le_bytes()[..3]);
-            }
-            string
-        })
-    }
-
-    fn encode_sparse(&self) -> Option<Vec<u8>> {
-        let mut string = header(false);
-        for run in self.registers.chunk_by(|left, right| left == right) {
-            match (run[0], run.len() - 1) {
-                (0, length @ 0..64) => string.push(length as u8),
-                (0, length) => string.extend((0x4000 | length as u16).to_be_bytes()),
-                (value @ 1..=MAX_SPARSE_VALUE, _) => {
-                    string.extend(run.chunks(4).map(|run| 0x80 | (value - 1) << 2 | (run.len() - 1) as u8));
-                }
-                _ => return None,
-            }
+        let mut string = header(true);
+        string.resize(DENSE_LEN, 0);
+        let registers = self.into_registers();
+        for (three, four) in string[HEADER_LEN..].as_chunks_mut().0.iter_mut().zip(registers.as_chunks().0) {
+            let spread = u32::from_le_bytes(*four);
+            let bits = spread & 0x3f | spread >> 2 & 0xfc0 | spread >> 4 & 0x3_f000 | spread >> 6 & 0xfc_0000;
+            let [a, b, c, _] = bits.to_le_bytes();
+            *three = [a, b, c];
         }
-        (string.len() <= MAX_SPARSE_LEN).then_some(string)
+        string
     }
 
     fn estimate(&self) -> i64 {
         const MAX_VALUE: usize = 64 - INDEX_BITS as usize + 1;
         let mut histogram = [0u32; 64];
         let count = REGISTERS as f64;
-        self.registers.iter().for_each(|register| histogram[usize::from(register & 63)] += 1);
+        let mut add = |value: u8| histogram[usize::from(value & 63)] += 1;
+        match self {
+            Sketch::Dense(registers) => registers.iter().copied().for_each(add),
+            Sketch::Sparse(set) => {
+                set.iter().for_each(|(_, value)| add(*value));
+                histogram[0] += (REGISTERS - set.len()) as u32;
+            }
+        }
         let histogram = histogram.map(f64::from);
         let high = count * tau((count - histogram[MAX_VALUE]) / count);
         let middle =
@@ -184,6 +202,49 @@ impl Sketch {
         let alpha = 0.5 / std::f64::consts::LN_2;
         (alpha * count * count / (middle + count * sigma(histogram[0] / count))).round() as i64
     }
+}
+
+/// Returns the registers that are not zero.
+fn decode_sparse(opcodes: &[u8]) -> Option<Vec<(u16, u8)>> {
+    let mut set = Vec::with_capacity(opcodes.len() / 2);
+    let mut opcodes = opcodes.iter().copied();
+    let mut next = 0;
+    while let Some(opcode) = opcodes.next() {
+        let start = next;
+        next += 1 + match opcode {
+            0x00..0x40 => usize::from(opcode),
+            0x40..0x80 => usize::from(opcode & 63) << 8 | usize::from(opcodes.next()?),
+            0x80.. => usize::from(opcode & 3),
+        };
+        if next > REGISTERS {
+            return None;
+        }
+        if opcode >= 0x80 {
+            set.extend((start..next).map(|index| (index as u16, (opcode >> 2 & 31) + 1)));
+        }
+    }
+    (next == REGISTERS).then_some(set)
+}
+
+/// Returns `None` if the registers need the dense form.
+fn encode_sparse(set: &[(u16, u8)]) -> Option<Vec<u8>> {
+    fn push_zeros(string: &mut Vec<u8>, count: u16) {
+        match count {
+            0 => {}
+            1..=64 => string.push(count as u8 - 1),
+            _ => string.extend((0x4000 | (count - 1)).to_be_bytes()),
+        }
+    }
+    let mut string = header(false);
+    let mut next = 0;
+    for run in set.chunk_by(|left, right| (left.0 + 1, left.1) == *right).flat_map(|run| run.chunks(4)) {
+        let (index, value @ ..=MAX_SPARSE_VALUE) = run[0] else { return None };
+        push_zeros(&mut string, index - next);
+        string.push(0x80 | (value - 1) << 2 | (run.len() - 1) as u8);
+        next = index + run.len() as u16;
+    }
+    push_zeros(&mut string, REGISTERS as u16 - next);
+    (string.len() <= MAX_SPARSE_LEN).then_some(string)
 }
 
 fn header(is_dense: bool) -> Vec<u8> {
@@ -237,13 +298,25 @@ fn locate(element: &[u8]) -> (usize, u8) {
     (hash as usize % REGISTERS, (hash >> INDEX_BITS | 1 << (64 - INDEX_BITS)).trailing_zeros() as u8 + 1)
 }
 
-fn union(txn: &mut Txn<'_>, keys: Keys<'_>) -> Result<Sketch, Failure> {
-    let mut sketch = Sketch::empty();
+fn union(txn: &mut Txn<'_>, mut sketch: Sketch, keys: Keys<'_>) -> Result<Sketch, Failure> {
     for key in keys {
         let entry = txn.lookup_string(key)?;
         sketch.merge(txn, &entry)?;
     }
     Ok(sketch)
+}
+
+fn count(txn: &mut Txn<'_>, keys: &[Key]) -> Result<i64, Failure> {
+    let [key] = keys else {
+        // A sparse union would be sorted again for each key.
+        return Ok(union(txn, Sketch::Dense(vec![0; REGISTERS]), keys.iter().collect())?.estimate());
+    };
+    let entry = txn.lookup_string(key)?;
+    let Some(meta) = entry.meta() else { return Ok(0) };
+    txn.environment.applied.estimates.0.get_or_insert_with(&(meta.version, meta.checksum), || {
+        let mut sketch = Sketch::empty();
+        sketch.merge(txn, &entry).map(|()| sketch.estimate())
+    })
 }
 
 fn add(txn: &mut Txn<'_>, key: &Key, elements: &[Blob]) -> Result<bool, Failure> {
@@ -256,12 +329,9 @@ fn add(txn: &mut Txn<'_>, key: &Key, elements: &[Blob]) -> Result<bool, Failure>
         }
     }
     let mut sketch = Sketch::empty();
-    let mut is_changed = !entry.exists();
     sketch.merge(txn, &entry)?;
-    for (index, value) in elements.iter().map(|element| locate(element)) {
-        is_changed |= value > sketch.registers[index];
-        sketch.registers[index] = value.max(sketch.registers[index]);
-    }
+    let located = elements.iter().map(|element| locate(element)).map(|(index, value)| (index as u16, value));
+    let is_changed = sketch.raise(located) || !entry.exists();
     if is_changed {
         store_plain(txn, &entry, sketch.encode().into(), entry.expires())?;
     }

@@ -1,7 +1,6 @@
 //! Commands that apply to keys of any type.
 
 use super::args::{Args, SYNTAX, TimeUnit, excerpt, wrong_arity};
-use super::command::{Command, Gather};
 use super::export::PageQuery;
 use super::items::{self, Element};
 use super::serialization::{self, Restore};
@@ -14,7 +13,7 @@ use crate::kv::model::entry::Change;
 use crate::kv::model::number::{MAX_INTEGER_LEN, parse_integer};
 use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Order, Reply, ValueData};
 use crate::kv::txn::Txn;
-use crate::kv::txn::collection::dictionary::{MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
+use crate::kv::txn::collection::dictionary::{self, MAX_LISTPACK_FIELDS, MAX_LISTPACK_VALUE};
 use crate::kv::txn::collection::hashed::SMALL_COLLECTION_LEN;
 use crate::kv::txn::strings::blocks::visible_meta;
 use crate::store::record::ValueType;
@@ -149,7 +148,7 @@ pub enum KeyCommand {
         /// Whether it is an error if a field or a member exists already.
         are_distinct: bool,
     },
-    /// `OBJECT IDLETIME`. Replies with the seconds since the last write, or nil.
+    /// `OBJECT IDLETIME`. Fails if the key exists, because reads leave no trace.
     IdleTime(Key),
 }
 
@@ -228,24 +227,6 @@ impl KeyCommand {
         }
     }
 
-    pub(crate) fn gather(&self) -> Option<Gather> {
-        match self {
-            Self::Delete(_) | Self::Exists(_) => Some(Gather::Sum),
-            Self::Versions(_) => Some(Gather::Concatenate),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn split(&self) -> Vec<Command> {
-        let (keys, variant): (_, fn(Vec<Key>) -> Self) = match self {
-            Self::Delete(keys) => (keys, Self::Delete),
-            Self::Exists(keys) => (keys, Self::Exists),
-            Self::Versions(keys) => (keys, Self::Versions),
-            _ => return vec![self.clone().into()],
-        };
-        keys.iter().map(|key| variant(vec![key.clone()]).into()).collect()
-    }
-
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Self::Delete(keys) => count(keys, |key| delete(txn, key)),
@@ -280,12 +261,11 @@ impl KeyCommand {
                     Err(CommandError::new("ERR a field or a member is repeated").into())
                 }
             }
-            Self::IdleTime(key) => {
-                let modified = txn.lookup(key)?.meta().map(|meta| meta.modified);
-                Ok(modified.map_or(Reply::Nil, |at| {
-                    Reply::Integer((txn.wall_clock().saturating_sub(at) / 1000) as i64)
-                }))
-            }
+            Self::IdleTime(key) if txn.lookup(key)?.exists() => Err(CommandError::limit(
+                "the time of the last access is not tracked; give keys a TTL instead",
+            )
+            .into()),
+            Self::IdleTime(_) => Ok(Reply::Nil),
         }
     }
 }
@@ -293,8 +273,10 @@ impl KeyCommand {
 const OBJECT_HELP: &str = "OBJECT <subcommand> [<arg> ...]. Subcommands are:
 ENCODING <key>
     Return the encoding that Redis would typically use for the value of <key>.
+FREQ <key>
+    Fail, because accesses are not counted.
 IDLETIME <key>
-    Return the number of seconds since <key> was last written.
+    Fail if <key> exists, because the time of the last access is not tracked.
 REFCOUNT <key>
     Accepted for compatibility. Returns 1 if <key> exists.";
 
@@ -491,6 +473,9 @@ fn delete(txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
 fn delete_if(txn: &mut Txn<'_>, key: &Key, condition: Condition) -> Result<Reply, Failure> {
     let entry = txn.lookup(key)?;
     if !entry.satisfies(condition) {
+        if !entry.exists() {
+            txn.withdraw(key, None);
+        }
         return Ok(Reply::ConditionFailed { current: entry.version() });
     }
     txn.delete(&entry, Change::Delete).map(Reply::from_bool)
@@ -566,9 +551,14 @@ fn ttl(txn: &mut Txn<'_>, key: &Key, absolute: bool, milliseconds: bool) -> Resu
 fn expire(txn: &mut Txn<'_>, key: &Key, expiry: Expiry, flags: ExpireFlags) -> Result<bool, Failure> {
     let entry = txn.lookup(key)?;
     let time = expiry.resolve(txn);
+    if !entry.exists() && txn.is_past(time) {
+        txn.withdraw(key, None);
+    }
     if !entry.exists() || !flags.allow(entry.expires(), time) {
         return Ok(false);
     }
+    let is_renewal = entry.expires().is_some() && !txn.is_past(time);
+    let entry = if is_renewal { dictionary::before_renewal(txn, entry)? } else { entry };
     txn.set_expiry(&entry, Some(time)).map(|()| true)
 }
 

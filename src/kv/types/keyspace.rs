@@ -8,16 +8,19 @@ use super::args::{Args, SYNTAX};
 use super::restore::RestoreCommand;
 use super::usage::UsageQuery;
 use crate::access::Databases;
-use crate::api::slots::{DATABASE_MARKER, database_of_prefix, database_slots, slot, slots_in};
+use crate::api::slots::{
+    DATABASE_MARKER, database_of_prefix, database_slots, slot, slots_in, split_database,
+};
 use crate::api::{SlotSet, UnfinishedUpload, UploadList};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::entry::FlushCause;
+use crate::kv::model::entry::{Extent, FlushCause};
 use crate::kv::model::{
     CommandError, DatabaseCounts, Failure, GroupCounts, GroupUploads, Key, ListEntry, Page, Reply,
     cross_slot, first_slot,
 };
 use crate::kv::txn::reclaim::uploads::FoundUpload;
+use crate::kv::txn::sample::random_row;
 use crate::kv::txn::strings::chunks::{UploadId, discard_upload};
 use crate::kv::txn::{Txn, head};
 use crate::store::keys;
@@ -61,6 +64,8 @@ pub enum KeyspaceCommand {
     ListUploads(u8),
     /// Discards the unfinished upload with this ID, or all of the database. Replies like `ListUploads`, with those.
     AbortUploads(u8, Option<UploadId>),
+    /// Tells a continuous backup that the keys with this prefix are being deleted. Replies `OK`.
+    WithdrawPrefix(Blob),
 }
 
 /// The arguments of a flush in one group.
@@ -89,10 +94,16 @@ pub struct ListQuery {
     pub prefix: Blob,
     /// Lists only keys after this one.
     pub after: Option<Blob>,
-    /// The maximum number of keys, at least 1.
+    /// The maximum number of keys, or [`ListQuery::RANDOM`].
     pub limit: usize,
     /// Whether to include the values that are not chunked.
     pub values: bool,
+}
+
+impl ListQuery {
+    /// The limit that asks for a random key of the database. If hardly any of its rows is live, this is a limit of 1,
+    /// as it is for cluster version 21.
+    pub const RANDOM: usize = 0;
 }
 
 impl KeyspaceCommand {
@@ -110,9 +121,12 @@ impl KeyspaceCommand {
             | Self::Head
             | Self::ArchiveTime
             | Self::ListUploads(_) => true,
-            Self::Flush(_) | Self::FlushWhole(_) | Self::Clear | Self::Hold(_) | Self::AbortUploads(..) => {
-                false
-            }
+            Self::Flush(_)
+            | Self::FlushWhole(_)
+            | Self::Clear
+            | Self::Hold(_)
+            | Self::AbortUploads(..)
+            | Self::WithdrawPrefix(_) => false,
             Self::Restore(command) => command.is_read(),
         }
     }
@@ -129,6 +143,7 @@ impl KeyspaceCommand {
             | Self::Hold(_)
             | Self::ListUploads(_)
             | Self::AbortUploads(..)
+            | Self::WithdrawPrefix(_)
             | Self::Clear => false,
             Self::Restore(command) => !command.is_read(),
         }
@@ -138,7 +153,7 @@ impl KeyspaceCommand {
         let caller = txn.caller();
         match self {
             Self::Head | Self::Count(_) | Self::ArchiveTime | Self::Hold(_) | Self::Restore(_) => Ok(()),
-            Self::List(query) => caller.check_key(&query.prefix),
+            Self::List(ListQuery { prefix, .. }) | Self::WithdrawPrefix(prefix) => caller.check_key(prefix),
             Self::Usage(query) => caller.check_database(Some(query.database)),
             Self::Flush(query) => check_may_flush(txn, query.databases),
             Self::FlushWhole(databases) => check_may_flush(txn, *databases),
@@ -173,6 +188,10 @@ impl KeyspaceCommand {
                 flush(txn, *databases, FlushCause::Flush).map(|()| Reply::Ok)
             }
             Self::Clear => clear(txn),
+            Self::WithdrawPrefix(prefix) => {
+                txn.withdraw_all(prefix, Extent::Prefix);
+                Ok(Reply::Ok)
+            }
             Self::ArchiveTime => Ok(txn
                 .control()
                 .archive
@@ -239,6 +258,13 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     };
     if database_of_prefix(&query.prefix).is_some_and(|database| has_only_dead_records(txn, database)) {
         return Ok(Reply::Page(Box::new(page)));
+    }
+    if query.limit == ListQuery::RANDOM {
+        let keys = txn.database_counts().get(split_database(&query.prefix).0).keys.unsigned_abs();
+        page.entries.extend(random_row(txn, &ranges, keys, |row, value| list_entry(txn, row, value, false))?);
+        if !page.entries.is_empty() {
+            return Ok(Reply::Page(Box::new(page)));
+        }
     }
     let mut weight = 0;
     let mut scanned_rows = 0;

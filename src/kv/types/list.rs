@@ -508,7 +508,12 @@ fn push(
     if only_if_exists && !list.exists() {
         return Ok(Reply::Integer(0));
     }
-    elements.iter().try_for_each(|element| list.push(txn, end, element))?;
+    if end == End::Right && elements.len() > 1 {
+        elements.iter().try_for_each(|element| txn.check_element(&[], element))?;
+        list.tree.append_all(txn, &Vec::from_iter(elements.iter().map(|element| ([], element.clone()))))?;
+    } else {
+        elements.iter().try_for_each(|element| list.push(txn, end, element))?;
+    }
     save_with_length(txn, list, end.push_event())
 }
 
@@ -608,6 +613,9 @@ fn insert(txn: &mut Txn<'_>, key: &Key, side: End, pivot: &Blob, element: &Blob)
 
 fn remove(txn: &mut Txn<'_>, key: &Key, search: &Search) -> Result<Reply, Failure> {
     let mut list = List::open_or_new(txn, key)?;
+    if !list.exists() {
+        txn.withdraw(key, None);
+    }
     let mut found = txn.with_scratch_memory(|txn| list.search(txn, search))?;
     if found.is_empty() {
         return Ok(Reply::Integer(0));

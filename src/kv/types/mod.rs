@@ -8,6 +8,7 @@ pub mod archive;
 pub(crate) mod args;
 pub mod bitmap;
 pub mod command;
+pub mod cursor;
 pub mod export;
 pub mod function;
 pub mod geo;

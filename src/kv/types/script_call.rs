@@ -164,6 +164,9 @@ fn execute_command(txn: &mut Txn<'_>, command: &Command, read_only: bool) -> Res
     }
     check_value_size(command.value_size(), txn.config().max_value)?;
     let reply = command.execute(txn)?;
+    if matches!(command, Command::Keyspace(KeyspaceCommand::FlushWhole(_))) {
+        txn.budget.count_script_flush();
+    }
     // A message is sent only after the commit, so its receivers cannot be counted.
     let Command::Publish(message) = command else { return Ok(reply) };
     let message = message.clone().among(txn.caller());
@@ -224,25 +227,19 @@ fn scan(txn: &mut Txn<'_>, database: u8, scan: &KeyScan) -> Result<Reply, Failur
     Ok(Reply::Array(vec![Reply::Bytes(cursor.to_string().into()), Reply::Array(found)]))
 }
 
-/// Chooses among the keys that follow a random first byte or, if there are none, among the first keys.
 fn random_key(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {
     check_whole_database(txn, database, "RANDOMKEY")?;
-    let random = txn.random();
-    let scan = KeyScan { cursor: 0, pattern: "*".into(), count: 100, type_name: None };
-    let (mut found, _) = list(txn, database, &scan, Some(stored_key(database, &[random as u8]).into()))?;
+    let mut scan = KeyScan { cursor: 0, pattern: "*".into(), count: ListQuery::RANDOM, type_name: None };
     let mut after = None;
-    // A page is empty if all of its keys have expired.
-    while found.is_empty() {
-        txn.budget.check_time()?;
-        let (names, next) = list(txn, database, &scan, after)?;
-        found = names;
-        after = next;
-        if after.is_none() {
-            break;
+    loop {
+        let (mut found, next) = list(txn, database, &scan, after)?;
+        if !found.is_empty() || next.is_none() {
+            return Ok(found.pop().unwrap_or(Reply::Nil));
         }
+        txn.budget.check_time()?;
+        scan.count = 1;
+        after = next;
     }
-    let index = (random >> 8) as usize % found.len().max(1);
-    Ok(found.into_iter().nth(index).unwrap_or(Reply::Nil))
 }
 
 fn size(txn: &mut Txn<'_>, database: u8) -> Result<Reply, Failure> {

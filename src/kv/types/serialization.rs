@@ -1,7 +1,8 @@
 //! `DUMP` and `RESTORE`.
 
-use super::export::{PageQuery, key_type};
-use super::items;
+use super::cursor::{Fragment, ValueCursor};
+use super::export::key_type;
+use super::items::{self, Element};
 use super::ttl::Expiry;
 use crate::api::KeyType;
 use crate::encoding::codec::Blob;
@@ -14,9 +15,8 @@ use crate::kv::txn::{Budget, Txn, store_plain};
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufReader, Cursor, Read};
 
-/// Items are read and written in steps of this many, or of this size.
-const STEP_ITEMS: usize = 1000;
-const STEP_BYTES: usize = 1 << 20;
+/// Items are written in steps of this size.
+const STEP_BYTES: usize = 2 << 20;
 
 const BAD_FORMAT: CommandError = CommandError::new("ERR Bad data format");
 
@@ -49,18 +49,17 @@ pub(super) fn dump(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
     let mut encoder = Encoder::new(Cursor::new(Vec::new()));
     let mut payload = vec![value_type];
     encoder.begin(&mut payload, value_type, length).map_err(|_| malformed())?;
-    if key_type == KeyType::String {
-        payload.extend_from_slice(&txn.read_value(&entry)?);
-    }
-    let mut query = PageQuery { key: key.clone(), cursor: None, limit: STEP_ITEMS, with_state: true };
-    while let Some(page) = txn.with_scratch_memory(|txn| query.read(txn))? {
-        let mut items = page.items.into_iter();
-        items
-            .try_for_each(|item| encoder.push(&mut payload, item, txn.wall_clock()))
-            .map_err(|_| malformed())?;
-        query.cursor = page.cursor;
-        if query.cursor.is_none() {
-            break;
+    let mut next = Some(ValueCursor::default());
+    while let Some(cursor) = next {
+        let (fragment, following) = cursor.read(txn, &entry)?;
+        next = following;
+        match fragment {
+            Fragment::Bytes(bytes) => payload.extend_from_slice(&bytes),
+            Fragment::Items(items) => {
+                for Element(item) in items {
+                    encoder.push(&mut payload, item, txn.wall_clock()).map_err(|_| malformed())?;
+                }
+            }
         }
     }
     rdb::seal_payload(&mut payload);
@@ -114,7 +113,7 @@ impl Restore {
                 Part::Item(item) => {
                     txn.budget.charge_work(item.size() as u64)?;
                     step_bytes += item.size();
-                    if step.len() >= STEP_ITEMS || step_bytes >= STEP_BYTES && !step.is_empty() {
+                    if step_bytes >= STEP_BYTES && !step.is_empty() {
                         step_bytes = item.size();
                         add(txn, key_type, std::mem::take(&mut step))?;
                     }

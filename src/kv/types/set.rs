@@ -8,8 +8,8 @@ use crate::kv::model::{CommandError, Failure, Key, Keys, NotifyFlags, Reply, Sel
 use crate::kv::txn::collection::dictionary::{Dictionary, Field};
 use crate::kv::txn::collection::hashed::{ScanOptions, scan_reply};
 use crate::kv::txn::{KeyEntry, Txn};
+use foldhash::HashSet;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 type Members<'k> = Dictionary<'k, true>;
@@ -364,18 +364,17 @@ fn add(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<Reply, Failure>
     Ok(Reply::Integer(added))
 }
 
-fn insert_all<'a>(
-    txn: &mut Txn<'_>,
-    set: &mut Members<'_>,
-    members: impl IntoIterator<Item = &'a Blob>,
-) -> Result<i64, Failure> {
-    members.into_iter().map(|member| set.insert(txn, member, Blob::default()).map(i64::from)).sum()
+fn insert_all(txn: &mut Txn<'_>, set: &mut Members<'_>, members: &[Blob]) -> Result<i64, Failure> {
+    members.iter().map(|member| set.insert(txn, member, Blob::default()).map(i64::from)).sum()
 }
 
 fn move_member(txn: &mut Txn<'_>, from: &Key, to: &Key, member: &Blob) -> Result<bool, Failure> {
     let mut source = Members::open(txn, from)?;
-    if source.len() == 0 || from == to {
+    if from == to {
         return source.contains(txn, member);
+    }
+    if source.len() == 0 {
+        return source.remove(txn, member);
     }
     let mut destination = Members::open(txn, to)?;
     if !source.remove(txn, member)? {
@@ -390,7 +389,7 @@ fn move_member(txn: &mut Txn<'_>, from: &Key, to: &Key, member: &Blob) -> Result
 
 fn pop(txn: &mut Txn<'_>, key: &Key, count: u64) -> Result<Vec<Reply>, Failure> {
     let mut set = Members::open(txn, key)?;
-    let picked = txn.with_scratch_memory(|txn| set.sample(txn, count.min(set.len()) as i64))?;
+    let mut picked = txn.with_scratch_memory(|txn| set.sample(txn, count.min(set.len()) as i64))?;
     let replies = names(txn, &picked)?;
     if picked.is_empty() {
         return Ok(replies);
@@ -399,6 +398,7 @@ fn pop(txn: &mut Txn<'_>, key: &Key, count: u64) -> Result<Vec<Reply>, Failure> 
         txn.notify(NotifyFlags::SET, "spop", key)?;
         return set.destroy(txn).map(|()| replies);
     }
+    picked.sort_by_cached_key(|member| member.position());
     picked.iter().try_for_each(|member| set.remove(txn, &member.name).map(drop))?;
     set.save(txn, "spop").map(|()| replies)
 }
@@ -408,10 +408,10 @@ fn open_all<'k>(txn: &mut Txn<'_>, keys: &'k [Key]) -> Result<Vec<SetReader<'k>>
 }
 
 /// Charges the budget for the memory of the result.
-fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<BTreeSet<Blob>, Failure> {
+fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<Vec<Blob>, Failure> {
     let sets = open_all(txn, keys)?;
     let txn = &*txn;
-    let mut members = BTreeSet::new();
+    let mut members = HashSet::default();
     let mut add = |member: Blob| {
         // A slice would keep its row or header in memory.
         if !members.contains(&member) {
@@ -445,6 +445,8 @@ fn combine(txn: &mut Txn<'_>, operation: SetOperation, keys: &[Key]) -> Result<B
             }
         }
     }
+    let mut members = Vec::from_iter(members);
+    members.sort_unstable();
     Ok(members)
 }
 
@@ -466,12 +468,7 @@ fn intersect(
     })
 }
 
-fn store(
-    txn: &mut Txn<'_>,
-    key: &Key,
-    members: &BTreeSet<Blob>,
-    operation: SetOperation,
-) -> Result<Reply, Failure> {
+fn store(txn: &mut Txn<'_>, key: &Key, members: &[Blob], operation: SetOperation) -> Result<Reply, Failure> {
     let mut set = Members::replace(txn, key)?;
     let length = insert_all(txn, &mut set, members)?;
     let event = match operation {

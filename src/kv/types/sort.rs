@@ -44,6 +44,8 @@ struct Weighted {
     number: f64,
     bytes: Option<Blob>,
     element: Blob,
+    /// Its position in the key.
+    index: u64,
 }
 
 impl Weighted {
@@ -121,6 +123,10 @@ impl Sort {
     /// Returns the first `count` elements in the requested order. Its memory does not depend on the number of others.
     fn first_in_order(&self, txn: &mut Txn<'_>, count: usize) -> Result<Vec<Weighted>, Failure> {
         let compare = |left: &Weighted, right: &Weighted| {
+            // With `BY` and `ALPHA`, Redis leaves equal weights in the order of the key, in both directions.
+            if self.alphabetic && self.by.is_some() && !self.is_unsorted() && left.bytes == right.bytes {
+                return left.index.cmp(&right.index);
+            }
             let by_number = left.number.partial_cmp(&right.number).unwrap_or(Ordering::Equal);
             let ordering =
                 by_number.then_with(|| (&left.bytes, &left.element).cmp(&(&right.bytes, &right.element)));
@@ -128,13 +134,15 @@ impl Sort {
         };
         let mut candidates = Vec::new();
         let mut memory = 0;
+        let mut index = 0;
         let mut query = PageQuery { key: self.key.clone(), cursor: None, limit: PAGE_LEN, with_state: false };
         while let Some(page) = txn.with_scratch_memory(|txn| query.read(txn))? {
             for item in page.items {
                 let (Item::Value(element) | Item::Scored { member: element, .. }) = item else {
                     return Err(malformed());
                 };
-                let weighted = self.weigh(txn, element.0.into())?;
+                let weighted = self.weigh(txn, element.0.into(), index)?;
+                index += 1;
                 memory += weighted.memory();
                 txn.with_scratch_memory(|txn| txn.charge_reply(memory))?;
                 candidates.push(weighted);
@@ -155,7 +163,7 @@ impl Sort {
         Ok(candidates)
     }
 
-    fn weigh(&self, txn: &mut Txn<'_>, element: Blob) -> Result<Weighted, Failure> {
+    fn weigh(&self, txn: &mut Txn<'_>, element: Blob, index: u64) -> Result<Weighted, Failure> {
         const NOT_A_NUMBER: CommandError =
             CommandError::new("ERR One or more scores can't be converted into double");
         txn.budget.charge_row()?;
@@ -167,12 +175,15 @@ impl Sort {
         };
         Ok(match value {
             Some(value) if self.alphabetic => {
-                Weighted { number: 0.0, bytes: Some(value.to_vec().into()), element }
+                Weighted { number: 0.0, bytes: Some(value.to_vec().into()), element, index }
             }
-            Some(value) => {
-                Weighted { number: parse_sort_weight(&value).ok_or(NOT_A_NUMBER)?, bytes: None, element }
-            }
-            None => Weighted { number: 0.0, bytes: None, element },
+            Some(value) => Weighted {
+                number: parse_sort_weight(&value).ok_or(NOT_A_NUMBER)?,
+                bytes: None,
+                element,
+                index,
+            },
+            None => Weighted { number: 0.0, bytes: None, element, index },
         })
     }
 

@@ -1,7 +1,6 @@
 //! Commands on strings.
 
 use super::args::{Args, SYNTAX, TimeUnit, wrong_arity};
-use super::command::{Command, Gather};
 use super::key::KeyCommand;
 use super::spec::{ALL_KEYS, CommandSpec, KeySpec, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use super::subsequence::{self, SubsequenceOutput};
@@ -227,24 +226,6 @@ impl StringCommand {
             | Self::IncrementFloat { .. }
             | Self::Append { .. }
             | Self::SetRange { .. } => false,
-        }
-    }
-
-    pub(crate) fn gather(&self) -> Option<Gather> {
-        match self {
-            Self::GetMany(_) => Some(Gather::Concatenate),
-            Self::SetMany(_) => Some(Gather::Ok),
-            _ => None,
-        }
-    }
-
-    pub(crate) fn split(&self) -> Vec<Command> {
-        match self {
-            Self::GetMany(keys) => keys.iter().map(|key| Self::GetMany(vec![key.clone()]).into()).collect(),
-            Self::SetMany(pairs) => {
-                pairs.iter().map(|pair| Self::SetMany(vec![pair.clone()]).into()).collect()
-            }
-            _ => vec![self.clone().into()],
         }
     }
 
@@ -490,6 +471,9 @@ fn get_delete(txn: &mut Txn<'_>, key: &Key) -> Result<Reply, Failure> {
 fn get_expire(txn: &mut Txn<'_>, key: &Key, ttl: &Result<Ttl, CommandError>) -> Result<Reply, Failure> {
     let entry = lookup_to_return(txn, key)?;
     if !entry.exists() {
+        if matches!(ttl, Ok(Ttl::Until(expiry)) if txn.is_past(expiry.resolve(txn))) {
+            txn.withdraw(key, None);
+        }
         return Ok(Reply::Nil);
     }
     let ttl = ttl.clone()?;
@@ -586,7 +570,8 @@ fn set_many(
 
 fn delete_if(txn: &mut Txn<'_>, key: &Key, condition: &ValueCondition) -> Result<bool, Failure> {
     let entry = txn.lookup_string(key)?;
-    Ok(condition.holds(txn, &entry)? && txn.delete(&entry, Change::Delete)?)
+    // Deleting a missing key withdraws it.
+    Ok((!entry.exists() || condition.holds(txn, &entry)?) && txn.delete(&entry, Change::Delete)?)
 }
 
 /// Reads a value that should be a number. A missing key is treated as 0. If the value is longer than `max_len`,

@@ -4,21 +4,24 @@
 //! in which a hash or a set is stored, and can be continued page by page. It covers no deadlines and no
 //! delivery times.
 
-use super::export::{PageQuery, key_type};
+use super::cursor::{Fragment, ValueCursor};
+use super::export::key_type;
+use super::hash::HashCommand;
+use super::items::Element;
+use super::set::SetCommand;
+use super::sorted_set::SortedSetCommand;
 use super::{hash, sorted_set};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, ErrorOutcome};
-use crate::kv::model::entry::{Instruction, UndoTag, encoding_error};
-use crate::kv::model::{Failure, Key, Keys, Reply, malformed};
+use crate::kv::model::entry::{Extent, Instruction, ReadUpTo, UndoTag, Withdrawal, encoding_error};
+use crate::kv::model::{Failure, Key, Keys, Reply};
 use crate::kv::txn::collection::dictionary::Dictionary;
 use crate::kv::txn::strings::blocks::visible_meta;
 use crate::kv::txn::{KeyEntry, Txn};
-use crate::store::record::CHUNK_SIZE;
 use serde::{Deserialize, Serialize};
+use std::collections::HashSet;
 
-/// The maximum number of items in a page.
-pub(in crate::kv) const PAGE_ITEMS: usize = 10_000;
 /// An inspection ends once it has done this many bytes of work.
 const INSPECTION_BYTES: u64 = 4 << 20;
 /// A write to a larger value is guarded by its version, because computing the digest would hold up other writes.
@@ -50,6 +53,28 @@ impl KeyState {
     pub fn remove(&mut self, element_digest: u128) {
         self.length = self.length.saturating_sub(1);
         self.digest = self.digest.map(|digest| digest.wrapping_sub(element_digest));
+    }
+
+    /// Adds the `fragment` that starts at [`ValueCursor::offset`].
+    fn add_fragment(&mut self, fragment: &Fragment, offset: u64, content_type: &str) {
+        match fragment {
+            Fragment::Bytes(bytes) => {
+                // A large string is put back by an upload, which spells out the default type.
+                let content_type = if content_type == "application/octet-stream" { "" } else { content_type };
+                self.add(digest_of(&(offset, content_type, bytes)), bytes.len());
+            }
+            Fragment::Items(items) => {
+                for (index, Element(item)) in items.iter().enumerate() {
+                    let digest = match (self.key_type, item) {
+                        (KeyType::List, Item::Value(value)) => {
+                            digest_of(&(offset.saturating_add(index as u64), value))
+                        }
+                        _ => digest_of_item(item),
+                    };
+                    self.add(digest, item.size());
+                }
+            }
+        }
     }
 
     fn add(&mut self, part_digest: u128, bytes: usize) {
@@ -90,12 +115,19 @@ pub enum Guard {
     },
     /// The key exists, has this type, and has none of these elements.
     Lacks(KeyType, Vec<Blob>),
+    /// The guard holds, and the write brings back nothing that a client has withdrawn after this entry.
+    Unwithdrawn(Box<Guard>, ReadUpTo),
 }
 
 impl Guard {
     /// Returns a guard that fails if the value changes. For a small value, it holds even if the TTL is renewed.
     pub fn of(state: &KeyState) -> Guard {
         if state.bytes <= MAX_GUARDED_BYTES { Guard::Value(*state) } else { Guard::Version(state.version) }
+    }
+
+    /// Returns the guard without [`Guard::Unwithdrawn`].
+    pub fn on_state(&self) -> &Guard {
+        if let Guard::Unwithdrawn(guard, _) = self { guard } else { self }
     }
 
     fn holds(&self, txn: &mut Txn<'_>, key: &Key) -> Result<bool, Failure> {
@@ -120,8 +152,51 @@ impl Guard {
                 }
                 type_of(&entry) == Some(*key_type)
             }
+            Guard::Unwithdrawn(guard, read) => {
+                let missed = txn.withdrawn_after(*read, &entry)?.and_then(|later| guard.leave_out(later));
+                let Some(missed) = missed else { return Ok(false) };
+                txn.missed_withdrawals.extend(missed);
+                guard.holds(txn, key)?
+            }
         })
     }
+
+    /// Returns the part of the `later` withdrawals that concerns this guard's write, or `None` if
+    /// removing it afterwards could also remove what a client has written.
+    fn leave_out(&self, mut later: Vec<Withdrawal>) -> Option<Vec<Withdrawal>> {
+        let written: HashSet<&Blob> = match self {
+            Guard::Element { name, .. } => [name].into(),
+            Guard::Lacks(_, names) if !later.is_empty() => names.iter().collect(),
+            _ => return Some(later),
+        };
+        for withdrawal in &mut later {
+            let Extent::Elements(names) = &mut withdrawal.extent else { return None };
+            names.retain(|name| written.contains(name));
+            if !names.is_empty() && matches!(self, Guard::Element { .. }) {
+                return None;
+            }
+        }
+        Some(later)
+    }
+}
+
+/// Removes the elements that `withdrawal` names.
+fn repeat(txn: &mut Txn<'_>, Withdrawal { key, extent, .. }: Withdrawal) -> Result<(), Failure> {
+    let key = Key::from_stored(key)?;
+    let removed = match (type_of(&txn.lookup(&key)?), extent) {
+        (Some(KeyType::Hash), Extent::Elements(fields)) => HashCommand::Delete { key, fields }.execute(txn),
+        (Some(KeyType::Set), Extent::Elements(members)) => SetCommand::Remove { key, members }.execute(txn),
+        (Some(KeyType::SortedSet), Extent::Elements(members)) => {
+            SortedSetCommand::Remove { key, members }.execute(txn)
+        }
+        (Some(KeyType::SortedSet), Extent::Members(span)) => {
+            let set = sorted_set::SortedSet::open_or_new(txn, &key)?;
+            let Some(interval) = set.interval_of(txn, &span)? else { return Ok(()) };
+            SortedSetCommand::RemoveRange { key: key.clone(), interval }.execute(txn)
+        }
+        _ => return Ok(()),
+    };
+    removed.map(drop)
 }
 
 /// What is asked about a key.
@@ -145,9 +220,7 @@ pub enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartialState {
     state: KeyState,
-    /// The number of bytes of a string, or of items of a collection, that have been read.
-    offset: u64,
-    cursor: Option<String>,
+    next: ValueCursor,
 }
 
 /// A step of a load that `catstore undo` sends.
@@ -157,7 +230,7 @@ pub enum UndoCommand {
     Inspect(Vec<(Key, Question)>),
     /// Fails the transaction with [`ErrorCode::ConditionFailed`] unless the guard holds. Replies `OK`.
     Require(Key, Guard),
-    /// Logs that the transaction belongs to this undo. Replies `OK`.
+    /// Ends the transaction, and logs that it belongs to this undo. Replies `OK`.
     Tag(UndoTag),
 }
 
@@ -185,11 +258,16 @@ impl UndoCommand {
                     let error = Error::new(ErrorCode::ConditionFailed, "a key has changed since it was read");
                     return Err(error.outcome(ErrorOutcome::NothingWritten).into());
                 }
-                if let Guard::Element { name, .. } = guard {
+                if let Guard::Element { name, .. } = guard.on_state() {
                     txn.record_undone_element(key, name)?;
                 }
             }
-            Self::Tag(tag) => txn.push_instruction(Instruction::Undo(*tag)),
+            Self::Tag(tag) => {
+                for withdrawal in std::mem::take(&mut txn.missed_withdrawals) {
+                    repeat(txn, withdrawal)?;
+                }
+                txn.push_instruction(Instruction::Undo(*tag));
+            }
         }
         Ok(Reply::Ok)
     }
@@ -213,59 +291,41 @@ fn answer(txn: &mut Txn<'_>, questions: &[(Key, Question)]) -> Result<Reply, Fai
 }
 
 /// Adds the next page of the value of `key` to its state. Returns [`Answer::Key`] or [`Answer::Partial`].
-pub(in crate::kv) fn read_value(
-    txn: &mut Txn<'_>,
-    key: &Key,
-    partial: Option<&PartialState>,
-) -> Result<Answer, Failure> {
+fn read_value(txn: &mut Txn<'_>, key: &Key, partial: Option<&PartialState>) -> Result<Answer, Failure> {
     let entry = txn.lookup(key)?;
-    let Some(meta) = visible_meta(txn, &entry)? else { return Ok(Answer::Key(None)) };
+    read_fragment(txn, &entry, partial).map(|(answer, _)| answer)
+}
+
+/// Like [`read_value`], and also returns the page, if it has read one.
+pub(in crate::kv) fn read_fragment(
+    txn: &mut Txn<'_>,
+    entry: &KeyEntry<'_>,
+    partial: Option<&PartialState>,
+) -> Result<(Answer, Option<Fragment>), Failure> {
+    let Some(meta) = visible_meta(txn, entry)? else { return Ok((Answer::Key(None), None)) };
     let current = KeyState {
         key_type: key_type(meta.value_type),
         version: meta.version,
         length: meta.collection.map_or(meta.size, |collection| collection.length),
         bytes: 0,
-        expires_at_ms: deadline_of(txn, &entry),
+        expires_at_ms: deadline_of(txn, entry),
         has_field_ttls: meta.field_expiry.is_some(),
         digest: Some(0),
     };
-    let PartialState { mut state, mut offset, mut cursor } =
-        partial.cloned().unwrap_or(PartialState { state: current, offset: 0, cursor: None });
+    let PartialState { mut state, next: cursor } =
+        partial.cloned().unwrap_or(PartialState { state: current, next: ValueCursor::default() });
     // A field that expires changes the length, but not the version.
     if state.version != current.version || state.length != current.length {
-        return Ok(Answer::Key(Some(KeyState { digest: None, ..current })));
+        return Ok((Answer::Key(Some(KeyState { digest: None, ..current })), None));
     }
 
-    let is_complete = if current.key_type == KeyType::String {
-        let end = meta.size.min(offset.saturating_add(CHUNK_SIZE as u64));
-        let bytes = txn.read_range(&entry, offset..end)?;
-        txn.budget.charge_work(bytes.len() as u64)?;
-        // A large string is put back by an upload, which spells out the default type.
-        let content_type: &str = &meta.content_type;
-        let content_type = if content_type == "application/octet-stream" { "" } else { content_type };
-        state.add(digest_of(&(offset, content_type, &bytes)), bytes.len());
-        offset = end;
-        end == meta.size
-    } else {
-        let query = PageQuery { key: key.clone(), cursor, limit: PAGE_ITEMS, with_state: true };
-        let page = txn.with_scratch_memory(|txn| query.read(txn))?.ok_or_else(malformed)?;
-        txn.budget.charge_work(page.items.iter().map(Item::size).sum::<usize>() as u64)?;
-        for item in &page.items {
-            let digest = match (current.key_type, item) {
-                (KeyType::List, Item::Value(value)) => digest_of(&(offset, value)),
-                _ => digest_of_item(item),
-            };
-            state.add(digest, item.size());
-            offset = offset.saturating_add(1);
-        }
-        cursor = page.cursor;
-        cursor.is_none()
-    };
-    if is_complete {
-        Ok(Answer::Key(Some(state)))
-    } else {
-        Ok(Answer::Partial(Box::new(PartialState { state, offset, cursor })))
-    }
+    let offset = cursor.offset;
+    let (fragment, next) = cursor.read(txn, entry)?;
+    txn.budget.charge_work(fragment.size() as u64)?;
+    state.add_fragment(&fragment, offset, &meta.content_type);
+    let answer =
+        next.map_or(Answer::Key(Some(state)), |next| Answer::Partial(Box::new(PartialState { state, next })));
+    Ok((answer, Some(fragment)))
 }
 
 /// Returns the element `name` of `key`, if that is a hash, a set or a sorted set that has it.

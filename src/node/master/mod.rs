@@ -219,7 +219,10 @@ impl Master {
         if self.has_started.load(Ordering::Acquire) {
             return Ok(());
         }
-        Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment"))
+        match self.store.replica() {
+            Err(error) if error.code() == ErrorCode::Starting => Err(error),
+            _ => Err(Error::new(ErrorCode::Starting, "this master is starting").hint("retry in a moment")),
+        }
     }
 
     /// Fails unless the cluster is known to have no workers with slots. A master that is not in contact with a

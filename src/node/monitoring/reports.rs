@@ -1,7 +1,9 @@
 //! Reports on the activity of the whole cluster. Any node collects them, without a master or a leader.
 
 use crate::access::{Caller, Numbering, Role};
+use crate::activity::blocked::Wait;
 use crate::activity::clients::ClientReport;
+use crate::activity::orders::{Action, Done, Order};
 use crate::activity::sizes::SizePoint;
 use crate::activity::{slow_log, top};
 use crate::api::{ClusterView, SlowLog, SlowRequest, Subject};
@@ -10,10 +12,12 @@ use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::limits::{blocking, pools};
 use crate::node::Node;
-use crate::node::peers::endpoints::{Report, ReportKind};
+use crate::node::peers::endpoints::{OrderClients, Report, ReportKind};
 use crate::router::DEFAULT_TIMEOUT;
 use crate::rpc::CallError;
 use crate::telemetry::audit;
+use crate::version::CLIENT_ORDERS;
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -87,12 +91,12 @@ impl Node {
             permit.map_err(|_| Error::new(ErrorCode::Overloaded, "too many reports are in progress"))?;
         let view = self.view();
         let request = &(viewer.clone(), kind);
-        let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
-        let mut addresses: BTreeSet<String> = view.masters.iter().cloned().collect();
         // Only masters know the sizes.
-        if !matches!(kind, ReportKind::Sizes { .. }) {
-            addresses.extend(workers.cloned());
-        }
+        let addresses = if matches!(kind, ReportKind::Sizes { .. }) {
+            view.masters.iter().cloned().collect()
+        } else {
+            all_nodes(&view)
+        };
         let fetch = async |address: String| {
             let deadline = deadline.min(Instant::now() + NODE_TIMEOUT);
             let part = if address == self.address() {
@@ -119,6 +123,80 @@ impl Node {
             merge(kind, &parts, unreachable, &view, numbering).map_err(malformed)
         })
         .await
+    }
+}
+
+fn all_nodes(view: &ClusterView) -> BTreeSet<String> {
+    let workers = view.groups.iter().flat_map(|group| &group.members).map(|member| &member.address);
+    view.masters.iter().chain(workers).cloned().collect()
+}
+
+impl Node {
+    /// Executes `order` on every node that answers, or only on this one if it `is_local`. A node that is cut off closes
+    /// its connections by itself.
+    ///
+    /// # Errors
+    ///
+    /// [`ErrorCode::Overloaded`] if there is no memory for the lines, and [`ErrorCode::UnknownOutcome`] if only a
+    /// silent node could have executed it.
+    pub async fn order_clients(
+        self: &Arc<Self>,
+        caller: &Caller,
+        order: Order,
+        is_local: bool,
+    ) -> Result<Done> {
+        let view = self.view();
+        let is_here = |id: &i64| self.activity.clients.get(*id).is_some();
+        let is_local = is_local
+            || view.cluster_version < CLIENT_ORDERS
+            || !order.ids.is_empty() && order.ids.iter().all(is_here);
+        let request = &(caller.clone(), order);
+        let others = all_nodes(&view).into_iter().filter(|address| !is_local && address != self.address());
+        let ask = async |address: String| {
+            self.shared
+                .peers
+                .client()
+                .call::<OrderClients>(&address, request, Instant::now() + NODE_TIMEOUT)
+                .await
+        };
+        let mut done = self.order_own_clients(request.clone()).await?;
+        let mut memory = pools::REPLIES.empty(caller.tenant());
+        let mut replies = stream::iter(others).map(ask).buffer_unordered(CONCURRENT_NODES);
+        let mut is_in_doubt = false;
+        while let Some(reply) = replies.next().await {
+            is_in_doubt |= matches!(reply, Err(CallError::NoReply(_)));
+            let Ok(part) = reply else { continue };
+            if request.1.action == Action::List {
+                memory.grow(part.lines.iter().map(String::len).sum())?;
+            }
+            done.lines.extend(part.lines);
+            done.knows_user |= part.knows_user;
+        }
+        if is_in_doubt && done.lines.is_empty() && request.1.action != Action::List {
+            return Err(Error::new(
+                ErrorCode::UnknownOutcome,
+                "a node that may have the client has not answered",
+            ));
+        }
+        Ok(done)
+    }
+
+    /// Executes this node's part of an order. Returns once the clients that it has unblocked can no longer
+    /// take an element.
+    pub(in crate::node) async fn order_own_clients(
+        self: &Arc<Self>,
+        (caller, order): (Caller, Order),
+    ) -> Result<Done> {
+        let permit = pools::REPORTS.acquire(caller.tenant(), 1).await;
+        let node = Arc::clone(self);
+        let (done, waits) = blocking(move || {
+            let _permit = permit;
+            Ok(order.execute(&node.activity.clients, &caller))
+        })
+        .await?;
+        let _ = clock::timeout(self.options().command_timeout, join_all(waits.into_iter().map(Wait::ended)))
+            .await;
+        Ok(done)
     }
 }
 

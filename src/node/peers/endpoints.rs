@@ -1,6 +1,7 @@
 //! The messages that nodes exchange, apart from forwarded data requests, which the router defines.
 
 use crate::access::{Caller, DatabaseId, Tenant};
+use crate::activity::orders::{Done, Order};
 use crate::api::{
     ClusterSettings, ClusterView, DatabaseChange, DatabaseDeclaration, DrainRequest, NewDatabase, NewToken,
     NodeKind, PromoteRequest, RebalanceRequest, RecoverRequest,
@@ -64,6 +65,8 @@ endpoints! {
     Ready on Control: () => ();
     /// Fetches a node's part of a report, as far as the caller may see it, in JSON.
     Report on Control: (Caller, ReportKind) => Blob;
+    /// Executes a node's part of a command on Redis clients.
+    OrderClients on Control: (Caller, Order) => Done;
     /// Returns a node's claim to each of some Redis clients that are connected to the caller.
     Claims on Control: Vec<ClientId> => Vec<Option<ClaimState>>;
     /// Returns the progress of a group, if the node is certain to be its leader.
@@ -249,7 +252,7 @@ pub enum AdminRequest {
         /// The backup ID.
         id: u64,
     },
-    /// An encoded [`crate::kv::dump::replay::ArchiveRequest`].
+    /// An encoded [`crate::kv::history::replay::ArchiveRequest`].
     Archive(Blob),
     /// Clears [`ClusterView::awaits_restore`]. Must be sent to the master leader.
     FinishRestore,

@@ -3,7 +3,7 @@
 use crate::access::Caller;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{ArchiveRequest, LogPage};
+use crate::kv::history::replay::{ArchiveRequest, LogPage};
 use crate::kv::{KeyspaceCommand, Reply, Transaction};
 use crate::limits::{blocking, pools};
 use crate::node::Node;

@@ -13,8 +13,8 @@ use super::monitoring::health;
 use super::monitoring::reports::own_part;
 use super::peers::endpoints::{
     Admin, Announce, Claims, Copies, Digest, Heartbeat, Identification, Identify, Migrate, NewerTopology,
-    RaftAppend, RaftControl, RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report, Row,
-    SnapshotChunk, SnapshotChunkRequest,
+    OrderClients, RaftAppend, RaftControl, RaftEnvelope, Ready, Recovery, Register, RegisterMaster, Report,
+    Row, SnapshotChunk, SnapshotChunkRequest,
 };
 use super::shared::founding;
 use super::storage::{Lifecycle, has_current_state};
@@ -162,6 +162,7 @@ impl rpc::Service for Service<'_> {
             // Boxed to keep the future small for the frequent methods above.
             Method::Changes => Box::pin(node.push.serve_changes(request)).await,
             Method::Deliver => Box::pin(node.push.serve_shipment(request)).await,
+            Method::Survey => Box::pin(node.push.serve_survey(request)).await,
             Method::Ask => Box::pin(node.push.serve_question(request)).await,
             _ => {
                 Box::pin(async {
@@ -238,6 +239,9 @@ fn receive_raft(node: &Node, peer: &Peer, envelope: &RaftEnvelope) -> Result<()>
 async fn handle_control(node: &Arc<Node>, peer: &Peer, request: RpcRequest) -> Result<RpcReply> {
     let deadline = request.deadline;
     Ok(match request.method {
+        Method::OrderClients => {
+            RpcReply::new::<OrderClients>(&node.order_own_clients(request.decode::<OrderClients>()?).await?)
+        }
         Method::Report => RpcReply::new::<Report>(&own_part(node, request.decode::<Report>()?).await?),
         Method::Copies => {
             RpcReply::new::<Copies>(&own_progress(node, request.decode::<Copies>()?, deadline).await)

@@ -173,6 +173,11 @@ impl<M: StateMachine> Store<M> {
         self.replica.read().clone()
     }
 
+    /// Says why a store that was never started will not be.
+    pub fn explain_absence(&self, error: Error) {
+        self.set(Err(error));
+    }
+
     /// Returns why the store stays closed, if it is in quarantine.
     pub fn quarantined(&self) -> Option<Quarantine> {
         Quarantine::of(&self.replica().err()?)

@@ -7,6 +7,7 @@ use crate::error::Result;
 use crate::kv::{Keyspace, MAX_KEY_LEN, verify};
 use crate::replica::Replica;
 use crate::store::keys;
+use crate::store::leveldb::without_caching;
 use crate::store::record::Record;
 use crate::store::state::try_scan;
 use crate::system::lower_thread_priority;
@@ -32,6 +33,7 @@ const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Result<()> {
     lower_thread_priority();
     replica.snapshot()?.state.value_log().clear_unrecoverable();
+    let repaired_before = replica.stats().repaired;
     check_counts(replica, stats)?;
     let owned = || replica.snapshot().map(|snapshot| snapshot.published.slots.assigned_slots());
     let initial_slots = owned()?;
@@ -45,13 +47,16 @@ pub fn run(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -> Res
             if snapshot.published.slots.owner(slot(key)).is_none() {
                 continue;
             }
-            let parts = verify::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop));
+            let parts = without_caching(|| {
+                verify::check_parts(&*snapshot.view, key, &|| replica.snapshot().map(drop))
+            });
             let state = snapshot.state.clone();
             drop(snapshot);
-            let read = &mut |row: &[u8]| read_repaired(replica, row, stats);
+            let read = &mut |row: &[u8]| read_repaired(replica, row);
             let result = parts.and_then(|()| verify::read_value(key, read, &list, stats));
             verify::record_result(key, result, &*state, stats)?;
         }
+        stats.lock().repaired = replica.stats().repaired - repaired_before;
         let Some(last) = rows.last() else { break };
         from = [&last[..], &[0]].concat();
     }
@@ -80,18 +85,13 @@ fn check_counts(replica: &Replica<Keyspace>, stats: &Mutex<VerificationStats>) -
 }
 
 /// Reads a row with its value, waiting for a repair if necessary.
-fn read_repaired(
-    replica: &Replica<Keyspace>,
-    row: &[u8],
-    stats: &Mutex<VerificationStats>,
-) -> Result<Option<Record>> {
+fn read_repaired(replica: &Replica<Keyspace>, row: &[u8]) -> Result<Option<Record>> {
     let mut backoff = Backoff::up_to(REPAIR_POLL_INTERVAL).within(REPAIR_TIMEOUT);
     loop {
         // Bypass the snapshot's view, because a repair changes the row without a log entry.
         let read = replica.snapshot()?.state.record_at(row);
         let is_repairing = read.as_ref().is_err_and(|error| error.code().is_data_in_transit());
         if !is_repairing || !backoff.sleep() {
-            stats.lock().repaired += u64::from(backoff.delays() > 0 && matches!(read, Ok(Some(_))));
             return read;
         }
     }

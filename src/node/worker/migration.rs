@@ -3,6 +3,9 @@
 //! On the leader of the source group, a thread performs the I/O that the [`Migrator`] decides on. The leader
 //! of the target group executes the steps that it receives in [`serve_step`].
 //!
+//! While the target commits a chunk of the copy, the source reads the next one. Each of the two leaves half of the time
+//! to its clients, if it has any.
+//!
 //! Every member of the target watches its disk. If the leader runs short, it aborts the migration. A follower tells the
 //! masters, which cancel it.
 
@@ -11,13 +14,19 @@ use crate::api::{ClusterView, MigrationPhase, MigrationProgress, SlotSet};
 use crate::clock::Instant;
 use crate::cluster::planning::migration_floor;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::migration::{CHUNK_BYTES, Inputs, Migrator, MigratorAction, Step, read_chunk};
-use crate::kv::{InternalCommand, Keyspace, Published, Reply, Request, TargetState};
+use crate::kv::migration::{
+    CHUNK_BYTES, FREEZE_TIMEOUT_MS, Inputs, Migrator, MigratorAction, Step, TransferChunk, read_chunk,
+};
+use crate::kv::{
+    InternalCommand, Keyspace, Outgoing, Published, Reply, Request, TargetState, TransferPosition,
+};
 use crate::node::peers::endpoints::{Migrate, MigrateRequest};
 use crate::node::shared::{not_leader_error, spawn_thread, starting_error};
 use crate::node::storage::Lifecycle as _;
+use crate::parallel::parallel_map_while;
 use crate::replica::{Leader, Replica, Snapshot};
 use crate::router::Router;
+use crate::store::leveldb::without_caching;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +34,20 @@ use std::time::Duration;
 
 /// How often an idle thread checks for work.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A chunk that waits makes its TTLs longer, so an older one is read again.
+const MAX_CHUNK_AGE: Duration = Duration::from_millis(500);
+/// A step may use up a whole freeze. A target that is alive and so slow should not get the slots yet.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// A silent member of the target is given up sooner. Its group has replaced it by then, and requests may be waiting for
 /// frozen slots.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
-// Otherwise a silent member of the target would use up the whole step.
+// Otherwise a silent member of the target would use up the whole step, or leave a freeze no time to try another.
 const _: () = assert!(STEP_TIMEOUT.as_millis() > MAX_SILENCE.as_millis());
+const _: () = assert!(FREEZE_TIMEOUT_MS as u128 > 2 * MAX_SILENCE.as_millis());
 /// How long a member of the target group is deprioritized after it was found to be unreachable.
 const UNREACHABLE_PENALTY: Duration = Duration::from_secs(3);
+/// A group has clients for this long after their last request.
+const CLIENT_MEMORY: Duration = Duration::from_secs(1);
 /// How long a quorum may take to confirm this worker's leadership.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// For how long a worker refuses migrations after one has nearly filled its disk. The masters may have
@@ -55,6 +70,26 @@ pub struct MigrationState {
     pub(super) wakeup: Wakeup,
     progress: Mutex<Option<MigrationProgress>>,
     shortage: Mutex<Option<Shortage>>,
+    /// When this node was last seen to serve a key.
+    client_seen_at: Mutex<Option<Instant>>,
+    /// Until when the clients of a target have it to themselves, if there are any.
+    rests_until: Mutex<Option<Instant>>,
+}
+
+/// What the migration thread keeps from one step to the next.
+#[derive(Default)]
+struct Memory {
+    /// The members of the target that were found to be unreachable, and when.
+    unreachable: BTreeMap<u32, Instant>,
+    read_ahead: Option<ReadAhead>,
+}
+
+/// A chunk of the copy that was read before the target asked for it. The outbox has every later change of its rows.
+struct ReadAhead {
+    migration: u64,
+    at: TransferPosition,
+    chunk: TransferChunk,
+    read_at: Instant,
 }
 
 impl MigrationState {
@@ -65,6 +100,10 @@ impl MigrationState {
     /// Returns the progress of the migration that this worker drives.
     pub fn progress(&self) -> Option<MigrationProgress> {
         self.progress.lock().clone()
+    }
+
+    fn has_clients(&self) -> bool {
+        self.client_seen_at.lock().is_some_and(|at| at.elapsed() < CLIENT_MEMORY)
     }
 
     /// See [`WorkerReport::refuses_migrations`](crate::api::WorkerReport::refuses_migrations).
@@ -101,19 +140,23 @@ fn check_disk(worker: &Worker) -> Option<u64> {
 
 fn run(worker: &Worker, router: &Router) {
     let origin = Instant::now();
-    let mut unreachable = BTreeMap::new();
+    let mut memory = Memory::default();
     let mut migrator = Migrator::default();
     let mut term = 0;
     let mut is_failing = false;
     while !worker.shared.is_stopping() {
         check_disk(worker);
+        if router.take_key_activity() {
+            *worker.migration.client_seen_at.lock() = Some(Instant::now());
+        }
         let pause = match MigrationDriver::new(router, worker, origin) {
             Some(driver) => {
                 // What the target reported in an earlier term may be outdated.
                 if std::mem::replace(&mut term, driver.term) != driver.term {
                     migrator = Migrator::default();
+                    memory.read_ahead = None;
                 }
-                let outcome = driver.step(&mut migrator, &mut unreachable);
+                let outcome = driver.step(&mut migrator, &mut memory);
                 if let Err(error) = &outcome {
                     migrator.on_failure(&driver.inputs());
                     if !is_failing {
@@ -126,6 +169,7 @@ fn run(worker: &Worker, router: &Router) {
             }
             None => {
                 migrator = Migrator::default();
+                memory.read_ahead = None;
                 *worker.migration.progress.lock() = None;
                 POLL_INTERVAL
             }
@@ -164,7 +208,7 @@ impl<'a> MigrationDriver<'a> {
     }
 
     /// Performs the next action, and returns how long to wait afterwards.
-    fn step(&self, migrator: &mut Migrator, unreachable: &mut BTreeMap<u32, Instant>) -> Result<Duration> {
+    fn step(&self, migrator: &mut Migrator, memory: &mut Memory) -> Result<Duration> {
         let action = migrator.next(&self.inputs());
         self.publish_progress(migrator);
         match action {
@@ -182,18 +226,49 @@ impl<'a> MigrationDriver<'a> {
                 migrator.on_applied();
             }
             MigratorAction::CallTarget(to, step) => {
-                let state = self.call_target(to, step, unreachable)?;
+                let state = self.call_target(to, step, &mut memory.unreachable)?;
                 migrator.on_reply(&self.inputs(), state);
             }
             MigratorAction::Send(out, at) => {
-                let chunk = read_chunk(&*self.snapshot.view, &out, &at, CHUNK_BYTES)?;
-                let to = out.to;
-                let step = migrator.import(&self.inputs(), out, at, chunk);
-                let state = self.call_target(to, step, unreachable)?;
+                let state = self.send(migrator, memory, out, at)?;
                 migrator.on_reply(&self.inputs(), state);
             }
         }
         Ok(Duration::ZERO)
+    }
+
+    /// Sends the chunk that starts `at`, and meanwhile reads the next one of the copy.
+    fn send(
+        &self,
+        migrator: &mut Migrator,
+        memory: &mut Memory,
+        out: Outgoing,
+        at: TransferPosition,
+    ) -> Result<TargetState> {
+        let view = &*self.snapshot.view;
+        let read = |at: &TransferPosition| without_caching(|| read_chunk(view, &out, at, CHUNK_BYTES));
+        let chunk = match memory.read_ahead.take() {
+            Some(ahead)
+                if ahead.migration == out.id && ahead.at == at && ahead.read_at.elapsed() < MAX_CHUNK_AGE =>
+            {
+                ahead.chunk
+            }
+            Some(_) | None => read(&at)?,
+        };
+        // Under a limit of the rate there is nothing to gain.
+        let is_worthwhile = matches!(chunk.next, TransferPosition::Copy(_)) && self.view.move_rate.is_none();
+        let next = Vec::from_iter(is_worthwhile.then(|| chunk.next.clone()));
+        let step = migrator.import(&self.inputs(), out.clone(), at, chunk);
+        let mut state = None;
+        let read_at = Instant::now();
+        let chunks = parallel_map_while(&next, read, || {
+            state = Some(self.call_target(out.to, step, &mut memory.unreachable));
+        });
+        let state = state.expect("the step is sent meanwhile")?;
+        if let Some((at, Ok(chunk))) = next.into_iter().zip(chunks).next() {
+            memory.read_ahead = Some(ReadAhead { migration: out.id, at, chunk, read_at });
+        }
+        Ok(state)
     }
 
     fn now(&self) -> u64 {
@@ -221,6 +296,7 @@ impl<'a> MigrationDriver<'a> {
             databases: &self.view.databases,
             cluster_version: self.view.cluster_version,
             rate: self.view.move_rate,
+            has_clients: self.worker.migration.has_clients(),
         }
     }
 
@@ -338,7 +414,16 @@ pub async fn serve_step(worker: &Worker, request: MigrateRequest, deadline: Inst
         }
         step => step,
     };
-    match replica.submit(step_request(step), deadline).await?.into_reply()? {
+    let is_copy = matches!(&step, Step::Import(import) if matches!(import.at, TransferPosition::Copy(_)));
+    if is_copy && worker.migration.has_clients() && worker.shared.view().move_rate.is_none() {
+        // A source that pauses for its own clients has waited as long already.
+        let rest = worker.migration.rests_until.lock().map_or(Duration::ZERO, |until| until.remaining());
+        tokio::time::sleep(rest.min(deadline.remaining() / 2)).await;
+    }
+    let started = Instant::now();
+    let response = replica.submit(step_request(step), deadline).await?;
+    *worker.migration.rests_until.lock() = Some(Instant::now() + started.elapsed());
+    match response.into_reply()? {
         Reply::Migration(state) => Ok(state),
         reply => {
             Err(Error::new(ErrorCode::Internal, format!("unexpected reply to a migration step: {reply:?}")))

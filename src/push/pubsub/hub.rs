@@ -79,7 +79,7 @@ pub(super) type SubscriberId = (Tenant, u64);
 pub(super) struct Recipients {
     ids: RangeInclusive<SubscriberId>,
     /// Those that were created after this [time](crate::clock::now_ms) are left out.
-    latest_ms: u64,
+    pub latest_ms: u64,
 }
 
 impl Recipients {
@@ -180,6 +180,10 @@ impl Hub {
         for mailbox in recipients.among(&mailboxes) {
             mailbox.close();
         }
+    }
+
+    pub(super) fn has_subscribers(&self) -> bool {
+        !self.mailboxes.lock().is_empty()
     }
 
     /// Returns how many subscriptions `message` matches. A pattern counts once, and also if it exceeds `max_steps`.
@@ -423,18 +427,20 @@ impl Subscriber {
         self.subscriptions.iter().all(BTreeMap::is_empty)
     }
 
-    /// Must be awaited before subscribing to `name`, so that exactly the notifications of later writes are delivered.
-    /// It must be called within a Tokio `LocalSet`.
+    /// Must be awaited before subscribing to `name`, so that exactly the notifications of later writes are delivered,
+    /// and no later message is lost unnoticed. It must be called within a Tokio `LocalSet`.
     pub async fn prepare(&mut self, push: &Arc<Push>, topic: Topic, name: &[u8]) {
+        push.pubsub.await_patrol().await;
         if !topic.covers_notifications(name) {
             return;
         }
-        let own = self.caller.own_database();
-        self.keep_notifier(push, own).await;
-        if own.is_none() && !push.notifier(None).is_following() {
-            self.keep_notifier(push, Notification::database_of_channel(name)).await;
+        let mut source = self.caller.own_database();
+        self.keep_notifier(push, source).await;
+        if source.is_none() && !push.notifier(None).is_following() {
+            source = Notification::database_of_channel(name);
+            self.keep_notifier(push, source).await;
         }
-        self.hub.add_listener(self.id, &self.mailbox);
+        self.hub.add_listener(self.id, &self.mailbox, source);
     }
 
     async fn keep_notifier(&mut self, push: &Arc<Push>, database: Option<u8>) {

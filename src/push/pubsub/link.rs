@@ -5,7 +5,8 @@
 //! peer is told of the *gap*, so that it can disconnect its subscribers.
 
 use super::hub::MAX_BACKLOG_BYTES;
-use super::{MAX_BATCH_BYTES, MAX_SILENCE, PubSub, nodes_of};
+use super::lookout::Standing;
+use super::{MAX_BATCH_BYTES, MAX_SILENCE, PubSub};
 use crate::access::Tenant;
 use crate::backoff::Backoff;
 use crate::clock::{Instant, cpu_health, now_ms};
@@ -17,7 +18,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -62,6 +62,18 @@ pub(super) struct ShippedParcel {
 pub(super) enum Contents {
     Messages(Vec<Message>),
     FlushScripts(Tenant),
+    /// The new standing of the sender. This and the later variants need cluster version 22.
+    Standing(Standing),
+    /// Messages have been lost before they were sent.
+    Gap,
+    /// The notification settings in this version of the topology have not reached the nodes with these addresses.
+    MissedSettings((u64, u64), Vec<String>),
+}
+
+impl Contents {
+    pub(super) fn standing(&self) -> Option<Standing> {
+        if let Contents::Standing(standing) = self { Some(*standing) } else { None }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -177,10 +189,12 @@ impl Link {
         Link { address: address.to_owned(), state: Mutex::default() }
     }
 
-    /// Queues `parcel`. Returns a channel for its confirmation, unless the peer is slow and must not be waited for.
+    /// Queues `parcel`, whose `sequence` must exceed the earlier ones. Returns a channel for its
+    /// confirmation, unless the peer is slow and must not be waited for.
     pub(super) fn push(
         self: &Arc<Self>,
         pubsub: &Arc<PubSub>,
+        sequence: u64,
         parcel: &Parcel,
     ) -> Option<oneshot::Receiver<Confirmed>> {
         let mut state = self.state.lock();
@@ -191,7 +205,6 @@ impl Link {
             state.queued_bytes = 0;
             state.gap_at_ms = Some(now_ms());
         }
-        let sequence = pubsub.last_sequence.fetch_add(1, Ordering::Relaxed) + 1;
         state.queued_bytes += parcel.bytes;
         state.queue.push_back(Queued { sequence, parcel: parcel.clone(), publisher });
         self.start_task(pubsub, &mut state);
@@ -231,6 +244,8 @@ impl Link {
                 pubsub.client.call_while_alive::<Deliver>(&self.address, &shipment, deadline, MAX_SILENCE);
             match call.await {
                 Ok(confirmation) => {
+                    let last = shipment.parcels.last().map_or(0, |parcel| parcel.sequence);
+                    pubsub.witnessed.send_modify(|witnessed| *witnessed = last.max(*witnessed));
                     let mut state = self.state.lock();
                     state.gap_at_ms.take_if(|latest| Some(*latest) == gap_at_ms);
                     state.confirm(confirmation);
@@ -238,7 +253,7 @@ impl Link {
                 }
                 Err(_) => {
                     self.state.lock().fail();
-                    if !nodes_of(&pubsub.host.newest_view()).any(|address| *address == self.address) {
+                    if !pubsub.other_nodes().contains(&self.address) {
                         pubsub.links.lock().remove(&self.address);
                         return;
                     }

@@ -2,41 +2,45 @@
 //!
 //! A subscription is stored only in the [`Hub`] of the node that its client is connected to. A publisher's node
 //! sends each message over a [`link`] to every other node, and adds up the receivers that they report. A
-//! subscriber gets a message once, or is disconnected, unless the publisher's node fails.
+//! subscriber gets a message once, or is disconnected. The [`lookout`] sees to that if the publisher's node fails.
 //!
 //! A publisher waits for all nodes before it continues, except for those that are slow. Their messages queue, and their
 //! receivers are not counted.
 
 mod hub;
 mod link;
+pub mod lookout;
 mod mailbox;
 mod notifications;
+mod patrol;
 mod questions;
 
 pub use hub::{Subscriber, Topic};
 pub use mailbox::{Delivery, Mailbox};
 
 use self::hub::{Hub, Recipients};
-use self::link::{Confirmation, Contents, Deliver, Link, Parcel, Shipment};
+use self::link::{Confirmation, Confirmed, Contents, Deliver, Link, Parcel, Shipment};
+use self::lookout::{Mark, Marks, Standing};
+use self::patrol::Patrol;
 use super::Push;
 use crate::access::{Caller, Tenant};
 use crate::api::ClusterView;
-use crate::clock::{self, cpu_health, now_ms};
+use crate::clock::{self, Instant, cpu_health, now_ms};
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Audience, Message, Outcome, Publications, Reply, Response};
+use crate::kv::{Audience, Message, Outcome, Reply, Response};
 use crate::limits::{Turn, UNCHARGED_BYTES, blocking, pools};
-use crate::router::script_cache;
-use crate::router::{Host, Publisher};
+use crate::replica::Leader;
+use crate::router::{Host, NO_QUORUM_HINT, Publisher, script_cache};
 use crate::rpc;
+use crate::version::MESSAGE_WITNESSES;
 use foldhash::HashMap;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::Mutex as AsyncMutex;
+use tokio::sync::{Mutex as AsyncMutex, oneshot, watch};
 
 /// A call to a node fails once the node has shown no life for this long.
 const MAX_SILENCE: Duration = Duration::from_secs(1);
@@ -48,6 +52,8 @@ const MAX_BATCH_BYTES: usize = 5 << 20;
 /// The steps of pattern matching, and the deliveries, that a batch may take on a network thread. The rest of
 /// it moves to the blocking pool.
 const MAX_INLINE_STEPS: u64 = 64 << 10;
+/// How long a publisher waits for any other node.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of senders whose last sequence number is remembered.
 const MAX_SENDERS: usize = 4096;
 
@@ -59,11 +65,23 @@ pub struct PubSub {
     hub: Arc<Hub>,
     /// Keyed by peer address.
     links: Mutex<HashMap<String, Arc<Link>>>,
-    /// Shared by all links, so that the numbers still increase if one is replaced.
-    last_sequence: AtomicU64,
-    /// The sequence number of the last parcel from each sender. It is locked while a shipment is delivered,
-    /// so that a later one cannot overtake it.
-    received: AsyncMutex<HashMap<u64, u64>>,
+    /// The nodes with subscribers that the view does not have, and when each last asked this one.
+    guests: Mutex<HashMap<String, Instant>>,
+    /// The last parcel of this process. It is locked while a parcel is queued, so that all links have one order.
+    sent: Mutex<Mark>,
+    /// The highest sequence number that another node has confirmed.
+    witnessed: watch::Sender<u64>,
+    /// The sequence number of the parcel which has announced that this process is open-ended.
+    open_end: OnceLock<u64>,
+    /// Set by the farewell. The node can still win an election, but then commits no transaction that
+    /// publishes, and acknowledges no message without a witness.
+    has_finished: AtomicBool,
+    /// The last parcel from each sender. It is locked while a shipment is delivered, so that a later one cannot
+    /// overtake it.
+    received: AsyncMutex<Marks>,
+    patrol: watch::Sender<Patrol>,
+    started: Instant,
+    started_at_ms: u64,
     /// Held while a batch is delivered on the blocking pool.
     slow_delivery: Arc<AsyncMutex<()>>,
 }
@@ -77,7 +95,14 @@ impl PubSub {
             client,
             hub: Arc::default(),
             links: Mutex::default(),
-            last_sequence: AtomicU64::new(0),
+            guests: Mutex::default(),
+            sent: Mutex::default(),
+            witnessed: watch::Sender::new(0),
+            open_end: OnceLock::new(),
+            has_finished: AtomicBool::new(false),
+            patrol: watch::Sender::new(Patrol::Stopped),
+            started: Instant::now(),
+            started_at_ms: now_ms(),
             received: AsyncMutex::default(),
             slow_delivery: Arc::default(),
         })
@@ -89,7 +114,7 @@ impl PubSub {
     }
 
     /// See [`Hub::disconnect_listeners`].
-    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller) -> bool) {
+    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller, Option<u8>) -> bool) {
         self.hub.disconnect_listeners(selects);
     }
 
@@ -109,8 +134,78 @@ impl PubSub {
         if view.version() > version { nodes_of(&view).cloned().collect() } else { Vec::new() }
     }
 
-    /// Sends `messages` to all nodes, in batches. Returns the number of receivers of each.
-    async fn publish(self: &Arc<Self>, messages: Vec<Message>) -> Vec<u64> {
+    /// Returns whether all nodes follow the rules of the [`lookout`].
+    fn has_witnesses(&self) -> bool {
+        self.host.view().cluster_version >= MESSAGE_WITNESSES
+    }
+
+    fn leads(&self) -> bool {
+        self.host
+            .replica()
+            .is_some_and(|replica| replica.is_ok_and(|replica| replica.leader() == Leader::Local))
+    }
+
+    /// Returns whether this node serves although all others may be down, and so cannot wait for a witness.
+    fn acts_alone(&self) -> bool {
+        let mandate = self.host.replica().and_then(|replica| replica.ok()?.mandate());
+        let leads_alone = mandate.is_some_and(|mandate| mandate.followers.is_empty());
+        leads_alone && !self.has_finished.load(Ordering::SeqCst) || self.other_nodes().is_empty()
+    }
+
+    /// Returns whether this node could begin to act alone while it is cut off, as one of a pair can.
+    fn may_act_alone(&self) -> bool {
+        let voters = self.host.replica().and_then(|replica| Some(replica.ok()?.stats().voters.len()));
+        matches!(voters, Some(1 | 2)) || self.acts_alone()
+    }
+
+    fn lacks_witness(&self, sequence: u64) -> bool {
+        *self.witnessed.borrow() < sequence && self.has_witnesses() && !self.acts_alone()
+    }
+
+    /// Waits until the parcels up to `sequence` may be acknowledged.
+    async fn await_witness(&self, sequence: u64) -> Result<()> {
+        if !self.lacks_witness(sequence) {
+            return Ok(());
+        }
+        let mut witnessed = self.witnessed.subscribe();
+        let confirmed =
+            clock::timeout(WITNESS_TIMEOUT, witnessed.wait_for(|witnessed| *witnessed >= sequence));
+        confirmed.await.map(drop).map_err(|_| {
+            Error::new(ErrorCode::UnknownOutcome, "no other node has confirmed the message")
+                .hint(NO_QUORUM_HINT)
+        })
+    }
+
+    /// Queues `parcel` for the nodes at `addresses`. Returns its sequence number, and the confirmations to wait for.
+    fn post<'a>(
+        self: &Arc<Self>,
+        parcel: &Parcel,
+        addresses: impl IntoIterator<Item = &'a String>,
+    ) -> (u64, Vec<oneshot::Receiver<Confirmed>>) {
+        let mut sent = self.sent.lock();
+        let sequence = sent.sequence + 1;
+        sent.advance(sequence, parcel.contents.standing());
+        let links = addresses.into_iter().map(|address| self.link(address));
+        (sequence, links.filter_map(|link| link.push(self, sequence, parcel)).collect())
+    }
+
+    /// Queues `contents` for all other nodes, and returns its sequence number.
+    fn post_to_all(self: &Arc<Self>, contents: Contents) -> u64 {
+        self.post(&Parcel::new(contents), &self.other_nodes()).0
+    }
+
+    /// Disconnects the subscribers of all nodes.
+    fn report_gap(self: &Arc<Self>) {
+        self.hub.disconnect(Recipients::all());
+        if self.has_witnesses() {
+            self.post_to_all(Contents::Gap);
+        }
+    }
+
+    /// Sends `messages` to all nodes, in batches. Returns the number of receivers of each, and the sequence number of
+    /// the last batch.
+    async fn publish(self: &Arc<Self>, messages: Vec<Message>) -> (Vec<u64>, u64) {
+        let mut last_sequence = 0;
         let mut counts = Vec::with_capacity(messages.len());
         let mut messages = messages.into_iter().peekable();
         while let Some(first) = messages.next() {
@@ -124,37 +219,34 @@ impl PubSub {
             let rest = std::iter::from_fn(|| messages.next_if(&mut fits));
             let batch = std::iter::once(first).chain(rest).take(MAX_BATCH_MESSAGES);
             let batch = batch.map(|message| hub::detach(&message)).collect();
-            counts.extend(self.broadcast(Contents::Messages(batch)).await);
+            let (receivers, sequence) = self.broadcast(Contents::Messages(batch)).await;
+            counts.extend(receivers);
+            last_sequence = sequence;
             if messages.peek().is_some() {
                 tokio::task::yield_now().await;
             }
         }
-        counts
+        (counts, last_sequence)
     }
 
-    /// Hands `contents` to every node, and adds up the receivers of those that are not slow.
-    async fn broadcast(self: &Arc<Self>, contents: Contents) -> Vec<u64> {
+    /// Hands `contents` to every node. Returns the receivers on those that are not slow, and its sequence number.
+    async fn broadcast(self: &Arc<Self>, contents: Contents) -> (Vec<u64>, u64) {
         let mut totals = self.open(&contents, Recipients::all()).await;
         let parcel = Parcel::new(contents);
-        let mut served = BTreeSet::from([self.host.address().to_owned()]);
-        let mut addresses: Vec<String> = nodes_of(&self.host.newest_view()).cloned().collect();
-        // A node that has just joined is missing from the view, but the masters include it in their replies.
-        while !addresses.is_empty() {
-            let mut awaited = Vec::new();
-            for address in addresses.drain(..) {
-                if !served.contains(&address) {
-                    awaited.extend(self.link(&address).push(self, &parcel));
-                    served.insert(address);
-                }
-            }
-            for confirmation in awaited {
-                if let Ok(Ok(confirmed)) = clock::timeout_at(parcel.due, confirmation).await {
-                    add_counts(&mut totals, &confirmed.counts);
-                    addresses.extend(confirmed.nodes);
-                }
+        let mut served = self.other_nodes();
+        let (sequence, mut awaited) = self.post(&parcel, &served);
+        while let Some(confirmation) = awaited.pop() {
+            let Ok(Ok(mut confirmed)) = clock::timeout_at(parcel.due, confirmation).await else { continue };
+            add_counts(&mut totals, &confirmed.counts);
+            // A node that has just joined is missing from the view, but the masters include it in their replies.
+            confirmed
+                .nodes
+                .retain(|address| address != self.host.address() && served.insert(address.clone()));
+            if !confirmed.nodes.is_empty() {
+                awaited.extend(self.post(&parcel, &confirmed.nodes).1);
             }
         }
-        totals
+        (totals, sequence)
     }
 
     /// Acts on the parcels from another node that are new.
@@ -172,10 +264,10 @@ impl PubSub {
                 self.hub.disconnect(Recipients::of_the_past(arrived_at_ms, age_ms));
             }
             let mut turn = Turn::start();
-            let last_sequence = received.entry(shipment.sender).or_default();
+            let mark = received.entry(shipment.sender).or_default();
             for (parcel, counts) in shipment.parcels.iter().zip(&mut counts) {
-                if parcel.sequence > *last_sequence {
-                    *last_sequence = parcel.sequence;
+                if parcel.sequence > mark.sequence {
+                    mark.advance(parcel.sequence, parcel.contents.standing());
                     let recipients = Recipients::of_the_past(arrived_at_ms, parcel.age_ms);
                     *counts = self.open(&parcel.contents, recipients).await;
                 }
@@ -186,23 +278,31 @@ impl PubSub {
     }
 
     /// Acts on `contents` on this node. Returns the number of receivers of each message.
-    async fn open(&self, contents: &Contents, recipients: Recipients) -> Vec<u64> {
+    async fn open(self: &Arc<Self>, contents: &Contents, recipients: Recipients) -> Vec<u64> {
         match contents {
-            Contents::Messages(messages) => self.deliver(messages, recipients).await,
-            Contents::FlushScripts(tenant) => {
-                script_cache::flush(*tenant);
-                Vec::new()
+            Contents::Messages(messages) => return self.deliver(messages, recipients).await,
+            Contents::FlushScripts(tenant) => script_cache::flush(*tenant),
+            Contents::Gap => self.hub.disconnect(recipients),
+            // A process that has started since then has had the settings from the beginning.
+            Contents::MissedSettings(version, late)
+                if late.iter().any(|node| node == self.host.address())
+                    && recipients.latest_ms >= self.started_at_ms =>
+            {
+                self.client.spawn(Arc::clone(self).adopt_settings_late(*version));
             }
+            Contents::MissedSettings(..) | Contents::Standing(_) => {}
         }
+        Vec::new()
     }
 
     /// Sends the messages of committed transactions, and fills in the receiver counts in their replies.
     async fn publish_committed(self: Arc<Self>, response: &mut Response) {
-        let Publications { messages, replies, .. } = std::mem::take(&mut response.publications);
+        let messages = std::mem::take(&mut response.publications.messages);
+        let replies = std::mem::take(&mut response.publications.replies);
         let channels: Vec<_> =
             messages.iter().map(|message| (message.channel.clone(), message.is_sharded)).collect();
         // The messages are due even if the caller stops waiting.
-        let counts = tokio::spawn(async move { self.publish(messages).await }).await.unwrap_or_default();
+        let counts = tokio::spawn(async move { self.publish(messages).await.0 }).await.unwrap_or_default();
         let counts: HashMap<(Blob, bool), u64> = channels.into_iter().zip(counts).collect();
         for (transaction, command, channel) in replies {
             if let Some(Ok(Outcome::Executed(replies))) = response.results.get_mut(transaction)
@@ -251,12 +351,43 @@ impl Audience for std::sync::Weak<Push> {
         let pubsub = Arc::clone(&push.pubsub);
         push.client.spawn(async move { pubsub.publish(messages).await });
     }
+
+    fn is_ready(&self) -> bool {
+        let Some(push) = self.upgrade().filter(|push| push.pubsub.has_witnesses()) else { return true };
+        let pubsub = &push.pubsub;
+        if pubsub.has_finished.load(Ordering::SeqCst) {
+            return false;
+        }
+        let announced =
+            pubsub.open_end.get_or_init(|| pubsub.post_to_all(Contents::Standing(Standing::OpenEnded)));
+        !pubsub.lacks_witness(*announced)
+    }
+
+    fn report_loss(&self) {
+        if let Some(push) = self.upgrade() {
+            log::info!(
+                "disconnecting all subscribers, because a transaction that publishes may have committed"
+            );
+            push.pubsub.report_gap();
+        }
+    }
 }
 
 impl Push {
     /// Creates a subscriber without subscriptions.
     pub fn subscriber(&self, caller: Caller) -> Subscriber {
         Subscriber::new(Arc::clone(&self.pubsub.hub), caller)
+    }
+
+    /// Tells the other nodes that this one, which is shutting down, owes their subscribers nothing. It does nothing
+    /// while this node may still commit a transaction.
+    pub fn say_farewell(&self) {
+        self.pubsub.has_finished.store(true, Ordering::SeqCst);
+        if self.pubsub.has_witnesses() && !self.pubsub.leads() && self.router.stats().submitting == 0 {
+            self.pubsub.post_to_all(Contents::Standing(Standing::Finished));
+        } else {
+            self.pubsub.has_finished.store(false, Ordering::SeqCst);
+        }
     }
 
     /// Returns whether published messages are still on their way to a node that shows life.
@@ -286,7 +417,7 @@ impl Push {
     }
 
     /// Publishes `messages` in order, and returns the number of receivers per message. A message that fails with
-    /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent.
+    /// `Forbidden`, `RequestTooLarge` or `Overloaded` is not sent. All get `UnknownOutcome` if they find no witness.
     pub async fn publish(&self, caller: &Caller, messages: Vec<Message>) -> Vec<Result<u64>> {
         if let Err(error) = self.router.check_routes() {
             return vec![Err(error); messages.len()];
@@ -308,12 +439,14 @@ impl Push {
         }
         let checks: Vec<Result<()>> = messages.iter().map(|message| message.check(caller)).collect();
         let allowed = messages.into_iter().zip(&checks).filter(|(_, check)| check.is_ok());
-        let mut counts = self
-            .pubsub
-            .publish(allowed.map(|(message, _)| message.among(caller)).collect())
-            .await
-            .into_iter();
-        checks.into_iter().map(|check| check.map(|()| counts.next().unwrap_or(0))).collect()
+        let (counts, sequence) =
+            self.pubsub.publish(allowed.map(|(message, _)| message.among(caller)).collect()).await;
+        let witnessed = self.pubsub.await_witness(sequence).await;
+        let mut counts = counts.into_iter();
+        checks
+            .into_iter()
+            .map(|check| check.and(witnessed.clone()).map(|()| counts.next().unwrap_or(0)))
+            .collect()
     }
 
     /// Removes the tenant's scripts from all nodes.

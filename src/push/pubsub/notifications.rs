@@ -8,12 +8,14 @@ use crate::access::{Caller, Tenant};
 use crate::kv::Message;
 use crate::limits::{Reservation, blocking, pools};
 use crate::system::scale_to_memory;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The subscribers of one tenant that can receive notifications.
 pub(super) struct Listeners {
     mailboxes: BTreeMap<u64, Arc<Mailbox>>,
+    /// The notifiers that each subscriber relies on.
+    sources: BTreeSet<(u64, Option<u8>)>,
     backlog: VecDeque<Message>,
     memory: Reservation,
     /// Whether a task is working off the backlog. Later notifications must not overtake it.
@@ -42,30 +44,46 @@ impl Listeners {
 }
 
 impl Hub {
-    pub(super) fn add_listener(&self, (tenant, id): SubscriberId, mailbox: &Arc<Mailbox>) {
+    /// `source` is the database of the notifier that serves the new subscription.
+    pub(super) fn add_listener(
+        &self,
+        (tenant, id): SubscriberId,
+        mailbox: &Arc<Mailbox>,
+        source: Option<u8>,
+    ) {
         let new = || Listeners {
             mailboxes: BTreeMap::new(),
+            sources: BTreeSet::new(),
             backlog: VecDeque::new(),
             memory: pools::BACKLOGS.empty(tenant),
             is_draining: false,
         };
-        self.listeners.lock().entry(tenant).or_insert_with(new).mailboxes.insert(id, Arc::clone(mailbox));
+        let mut tenants = self.listeners.lock();
+        let listeners = tenants.entry(tenant).or_insert_with(new);
+        listeners.mailboxes.insert(id, Arc::clone(mailbox));
+        listeners.sources.insert((id, source));
     }
 
     pub(super) fn remove_listener(&self, (tenant, id): SubscriberId) {
         if let Some(listeners) = self.listeners.lock().get_mut(&tenant) {
             listeners.mailboxes.remove(&id);
+            listeners.sources.extract_if((id, None)..=(id, Some(u8::MAX)), |_| true).for_each(drop);
             if listeners.mailboxes.is_empty() {
                 listeners.discard_backlog();
             }
         }
     }
 
-    /// Closes the selected mailboxes that can receive notifications, because some may have been missed.
-    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller) -> bool) {
+    /// Closes the mailboxes that may have missed a notification. `selects` gets the caller of each, with the database
+    /// of a notifier that it relies on.
+    pub(super) fn disconnect_listeners(&self, selects: &dyn Fn(&Caller, Option<u8>) -> bool) {
         for listeners in self.listeners.lock().values() {
-            for mailbox in listeners.mailboxes.values().filter(|mailbox| selects(&mailbox.caller)) {
-                mailbox.close();
+            for (id, source) in &listeners.sources {
+                if let Some(mailbox) = listeners.mailboxes.get(id)
+                    && selects(&mailbox.caller, *source)
+                {
+                    mailbox.close();
+                }
             }
         }
     }

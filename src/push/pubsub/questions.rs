@@ -3,7 +3,8 @@
 //! A node that shows life is waited for until the deadline. The answer leaves out a node that is silent.
 
 use super::hub::{Topic, TopicQuery};
-use super::{MAX_SILENCE, nodes_of};
+use super::link::Contents;
+use super::{MAX_SILENCE, PubSub, nodes_of};
 use crate::access::{Caller, DatabaseId, Tenant};
 use crate::clock::{self, Instant};
 use crate::encoding::codec::Blob;
@@ -15,7 +16,7 @@ use crate::router::{REPLY_MARGIN, script_cache};
 use crate::rpc::{self, CallError, Channel, Endpoint, Method};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,16 +131,25 @@ impl Push {
         }
         let listing = TopicQuery::new(caller, topic, filter);
         let mut names = BTreeSet::new();
-        for answer in self.ask_all(Question::List(listing), timeout).await {
+        for answer in self.ask_all(Question::List(listing), timeout).await.into_values() {
             names.extend(answer?.names);
         }
         Ok(names)
     }
 
     /// Returns once the reachable nodes act on the settings in this `version` of the topology. The others follow when
-    /// they next hear from a master.
+    /// they next hear from a master, and then disconnect the subscribers that may have missed a notification.
     pub async fn spread_settings(&self, version: (u64, u64)) {
-        self.ask_all(Question::AwaitSettings(version), SETTINGS_TIMEOUT).await;
+        let answers = self.ask_all(Question::AwaitSettings(version), SETTINGS_TIMEOUT).await;
+        let late = self
+            .pubsub
+            .other_nodes()
+            .into_iter()
+            .filter(|node| !answers.get(node).is_some_and(Result::is_ok));
+        let late: Vec<String> = late.collect();
+        if !late.is_empty() && self.pubsub.has_witnesses() {
+            self.pubsub.post_to_all(Contents::MissedSettings(version, late));
+        }
     }
 
     /// Returns for each digest whether a reachable node has the script.
@@ -161,7 +171,7 @@ impl Push {
             return;
         }
         let answers = self.ask_all(Question::FetchScript(tenant, digest), timeout).await;
-        let mut sources = answers.into_iter().flatten().flat_map(|answer| answer.names);
+        let mut sources = answers.into_values().flatten().flat_map(|answer| answer.names);
         if let Some(script) = sources.find_map(|source| Script::new(&source).ok()) {
             script_cache::insert(tenant, &script);
         }
@@ -202,11 +212,11 @@ impl Push {
     }
 
     async fn await_settings(&self, version: (u64, u64), deadline: Instant) {
-        while self.host.view().version() < version && Instant::now() < deadline {
-            self.host.request_route_refresh();
-            tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
+        if clock::timeout_at(deadline, self.pubsub.await_view(version)).await.is_ok() {
+            let _ = clock::timeout_at(deadline, self.await_notifiers()).await;
+        } else {
+            self.client.spawn(Arc::clone(&self.pubsub).adopt_settings_late(version));
         }
-        let _ = clock::timeout_at(deadline, self.await_notifiers()).await;
     }
 
     /// Fails rather than answer late, because the sender would then leave out this node's names.
@@ -228,16 +238,17 @@ impl Push {
     /// Adds up the `length` counts that each node returns for `question`.
     async fn ask_and_sum(&self, length: usize, question: Question, timeout: Duration) -> Vec<u64> {
         let mut totals = vec![0; length];
-        for answer in self.ask_all(question, timeout).await.into_iter().flatten() {
+        for answer in self.ask_all(question, timeout).await.into_values().flatten() {
             super::add_counts(&mut totals, &answer.counts);
         }
         totals
     }
 
-    /// Asks every node, and returns the answers of those that replied.
-    async fn ask_all(&self, question: Question, timeout: Duration) -> Vec<Result<Answer>> {
+    /// Asks every node, and returns the answers of those that replied, by their addresses.
+    async fn ask_all(&self, question: Question, timeout: Duration) -> BTreeMap<String, Result<Answer>> {
         let view = self.host.newest_view();
-        let mut answers = vec![self.answer(&question, Instant::now() + timeout).await];
+        let own = self.answer(&question, Instant::now() + timeout).await;
+        let mut answers = BTreeMap::from([(self.host.address().to_owned(), own)]);
         let request = AskRequest { sender: self.pubsub.id, view_version: view.version(), question };
         let mut asked = BTreeSet::from([self.host.address().to_owned()]);
         let mut addresses: Vec<String> = nodes_of(&view).cloned().collect();
@@ -246,12 +257,13 @@ impl Push {
             addresses.retain(|address| asked.insert(address.clone()));
             let responses =
                 join_all(addresses.iter().map(|address| self.ask(address, &request, timeout))).await;
-            addresses.clear();
-            for response in responses.into_iter().flatten() {
-                answers.push(response.map(|response| {
+            for (address, response) in std::mem::take(&mut addresses).into_iter().zip(responses) {
+                let Some(response) = response else { continue };
+                let answer = response.map(|response| {
                     addresses.extend(response.nodes);
                     response.answer
-                }));
+                });
+                answers.insert(address, answer);
             }
         }
         answers
@@ -264,19 +276,48 @@ impl Push {
         request: &AskRequest,
         timeout: Duration,
     ) -> Option<Result<AskResponse>> {
-        let link = self.pubsub.link(address);
-        let max_silence = if link.is_silent() { MAX_RENEWED_SILENCE } else { MAX_SILENCE };
-        match self
-            .client
-            .call_while_alive::<Ask>(address, request, Instant::now() + timeout, max_silence)
-            .await
-        {
+        match self.pubsub.call::<Ask>(address, request, timeout).await {
             Ok(response) => Some(Ok(response)),
             Err(CallError::Remote(error)) => Some(Err(error)),
-            Err(CallError::NotSent(_) | CallError::NoReply(_)) => {
-                link.record_silence(&self.pubsub);
-                None
-            }
+            Err(CallError::NotSent(_) | CallError::NoReply(_)) => None,
         }
+    }
+}
+
+impl PubSub {
+    /// Calls another node, and gives up soon on one that has been silent.
+    pub(super) async fn call<E: Endpoint>(
+        self: &Arc<Self>,
+        address: &str,
+        request: &E::Request,
+        timeout: Duration,
+    ) -> Result<E::Response, CallError> {
+        let link = self.link(address);
+        let max_silence = if link.is_silent() { MAX_RENEWED_SILENCE } else { MAX_SILENCE };
+        let result =
+            self.client.call_while_alive::<E>(address, request, Instant::now() + timeout, max_silence).await;
+        if let Err(CallError::NotSent(_) | CallError::NoReply(_)) = result {
+            link.record_silence(self);
+        }
+        result
+    }
+
+    async fn await_view(&self, version: (u64, u64)) {
+        while self.host.view().version() < version {
+            self.host.request_route_refresh();
+            tokio::time::sleep(SETTINGS_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Disconnects the subscribers that have missed notifications because this node learns of the settings in `version`
+    /// only after their command has returned. As a leader, it has not logged those notifications for anybody.
+    pub(super) async fn adopt_settings_late(self: Arc<Self>, version: (u64, u64)) {
+        self.await_view(version).await;
+        // The settings of a database reach the state machine through the log.
+        tokio::time::sleep(SETTINGS_TIMEOUT).await;
+        if self.leads() {
+            self.report_gap();
+        }
+        self.hub.disconnect_listeners(&|_, _| true);
     }
 }

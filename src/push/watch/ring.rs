@@ -95,6 +95,8 @@ pub(super) struct Ring {
     log_bytes: usize,
     subscribers: HashMap<u64, RingReader>,
     armed: Index,
+    /// The armed subscribers whose filter is complete, and so matches every notification.
+    armed_notifiers: HashSet<u64>,
     /// Maps subscriber IDs to log indexes. A subscriber is woken when the ring advances past its index.
     awaited: HashMap<u64, u64>,
 }
@@ -111,6 +113,7 @@ impl Ring {
 
     pub(super) fn unsubscribe(&mut self, id: u64) {
         self.awaited.remove(&id);
+        self.armed_notifiers.remove(&id);
         let Some(RingReader { filter, .. }) = self.subscribers.remove(&id) else { return };
         let index = self.armed.of(&filter);
         if index.get_mut(&filter.prefix).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
@@ -168,7 +171,11 @@ impl Ring {
         for (position, record) in batch.records {
             match &record {
                 FeedRecord::Change(change) => self.wake_readers_of(&change.key, position),
-                FeedRecord::Notification(notification) => self.wake_readers_of(&notification.key, position),
+                FeedRecord::Notification(_) => {
+                    for id in self.armed_notifiers.drain() {
+                        self.subscribers.entry(id).and_modify(|subscriber| subscriber.wake_at(position));
+                    }
+                }
                 FeedRecord::Flushed(databases) => {
                     self.wake_if(|filter| filter.overlaps(*databases), position)
                 }
@@ -257,6 +264,7 @@ impl Ring {
             subscriber.woken_at = None;
             let filter = &subscriber.filter;
             self.armed.of(filter).entry(filter.prefix.clone()).or_default().insert(id);
+            self.armed_notifiers.extend(filter.is_complete.then_some(id));
         }
         if batch.next > from {
             Read::Batch(batch)

@@ -10,13 +10,17 @@ use crate::store::state::WriteBatch;
 const DELETED_VALUE_BYTES: u64 = 256;
 /// A replica is quiet after this many consecutive samples with less than [`QUIET_BYTES`] of changes.
 const QUIET_SAMPLES: u32 = 3;
+/// After this many, it is at rest, and gives back the space that only speeds up further writes.
+const RESTING_SAMPLES: u32 = 10;
 const QUIET_BYTES: u64 = 64 << 10;
 /// The disk is considered nearly full when the free space exceeds the reserve by less than this.
 const NEARLY_FULL_BYTES: u64 = 256 << 20;
 /// The minimum log size for trimming the log early, while writes are being rejected.
 const MIN_TRIM_BYTES_WHEN_FULL: u64 = 2 << 20;
-/// The minimum log size for trimming the log early at all other times.
+/// A quiet replica trims a log that has this size, plus one part in [`TRIM_DIVISOR`] of the data. With the garbage that
+/// the value log tolerates, that stays within twice the data.
 const MIN_TRIM_BYTES: u64 = 16 << 20;
+const TRIM_DIVISOR: u64 = 8;
 /// The number of samples to wait after a trim.
 const TRIM_BACKOFF_SAMPLES: u32 = 2;
 /// The minimum volume of changes, in bytes, before the index is examined.
@@ -81,8 +85,6 @@ pub struct Monitor {
     quiet_samples: u32,
     log_bytes: u64,
     data_bytes: u64,
-    /// The largest `data_bytes` since the log was last smaller than `MIN_TRIM_BYTES`.
-    peak_data_bytes: u64,
     trim_backoff: u32,
     /// Bytes deleted since the index was last examined, and by how much the data shrank in that time.
     deleted: u64,
@@ -114,8 +116,6 @@ impl Monitor {
         self.shrunk += shrunk;
         self.changed = self.changed.map(|changed| changed + written + deleted.max(shrunk));
         self.deleted_since_forced = self.deleted_since_forced.map(|before| before + deleted);
-        self.peak_data_bytes =
-            if log_bytes < MIN_TRIM_BYTES { data_bytes } else { self.peak_data_bytes.max(data_bytes) };
         self.log_bytes = log_bytes;
         self.data_bytes = data_bytes;
         self.trim_backoff = self.trim_backoff.saturating_sub(1);
@@ -130,17 +130,17 @@ impl Monitor {
         self.quiet_samples >= QUIET_SAMPLES
     }
 
+    /// Returns whether the replica has been quiet for longer than the pause between two bursts of writes.
+    pub fn is_at_rest(&self) -> bool {
+        self.quiet_samples >= RESTING_SAMPLES
+    }
+
     /// Returns whether to trim the log now. Normally it is truncated only as a result of further writes, so it
     /// would retain deleted values indefinitely once writes stop or are rejected.
     pub fn take_trim(&mut self) -> bool {
-        let shrunk = self.peak_data_bytes - self.data_bytes;
-        // A member that is down needs a snapshot after a trim, so the space saved must be large relative to the
-        // data size.
-        let has_garbage =
-            self.log_bytes > 2 * self.data_bytes || shrunk >= MIN_TRIM_BYTES.max(self.data_bytes / 8);
         let is_useful = match self.pressure {
             Pressure::Full => self.log_bytes >= MIN_TRIM_BYTES_WHEN_FULL,
-            _ => self.log_bytes >= MIN_TRIM_BYTES && self.is_quiet() && has_garbage,
+            _ => self.is_quiet() && self.log_bytes >= MIN_TRIM_BYTES + self.data_bytes / TRIM_DIVISOR,
         };
         let is_due = is_useful && self.trim_backoff == 0;
         if is_due {

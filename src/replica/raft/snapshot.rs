@@ -23,10 +23,9 @@ pub const CHUNK_BYTES: usize = 6 << 20;
 const VERSION: u8 = 2;
 /// A leader offers a snapshot again if the peer has not said for this long that it is fetching one.
 pub(super) const PEER_IDLE_MS: u64 = 2 * ACTIVE_MS;
-/// How long a failing request for a chunk is retried.
-pub const CHUNK_RETRY_MS: u64 = 60_000;
-/// An unused view is released after this time, when its reader has given up.
-const OFFER_IDLE_MS: u64 = CHUNK_RETRY_MS;
+/// A view is released once it has not been read for this long. A reader retries a failing request for as long, since
+/// it has to start again if either side gives up.
+pub const OFFER_IDLE_MS: u64 = 60_000;
 /// A view that nobody has begun to fetch is released after this time. Its member may have no room, and the
 /// view holds up garbage collection.
 const UNCLAIMED_OFFER_MS: u64 = 2 * PEER_IDLE_MS;
@@ -176,7 +175,7 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize, is_late: &dyn Fn() -> bo
                 return Ok(ControlFlow::Break(()));
             }
             if !keys::is_local(row) {
-                let resolved = resolve_row(&*offer.view, &*offer.state, row, value)?;
+                let resolved = resolve_row(&*offer.view, row, value)?;
                 bytes += row.len() + resolved.len();
                 rows.push((ByteBuf::from(row), ByteBuf::from(resolved.into_owned())));
             }
@@ -188,23 +187,13 @@ pub fn encode(offer: &Offer, after: &[u8], size: usize, is_late: &dyn Fn() -> bo
     Ok(seal(chunk))
 }
 
-/// Returns the `stored` value of a row of `view`, verified and with any pointer into the value log followed. If the
-/// value is corrupt and has since been repaired in `state`, returns the repaired copy.
+/// Like [`View::resolve`], and also verifies a value that is stored in the row itself.
 ///
 /// # Errors
 ///
 /// Any error from reading the value log, or `Corrupt` if the value does not match its checksum.
-pub fn resolve_row<'a>(
-    view: &dyn View,
-    state: &dyn State,
-    row: &[u8],
-    stored: &'a [u8],
-) -> Result<Cow<'a, [u8]>> {
-    let repaired = || {
-        let now = state.record_at(row).ok()??.into_row();
-        record::is_same_record(stored, &now).then_some(Cow::Owned(now))
-    };
-    let value = view.value_log().resolve(row, stored).or_else(|error| repaired().ok_or(error))?;
+pub fn resolve_row<'a>(view: &dyn View, row: &[u8], stored: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+    let value = view.resolve(row, stored)?;
     if keys::holds_value(row) {
         let (meta, offset) = record::decode_meta(&value)?;
         record::verify_checksum(&value, &meta, offset)?;

@@ -48,7 +48,7 @@ pub enum CompactionResult {
 /// concurrently.
 ///
 /// # Errors
-/// Returns any error from [`State::scan`] or [`State::flush`].
+/// Returns any error from [`State::scan`], [`State::flush`] or [`State::failure`].
 pub fn run(
     state: &dyn State,
     tolerance: Tolerance,
@@ -88,6 +88,7 @@ pub fn run(
                 return Ok(CompactionResult::Postponed);
             }
             state.compact(&from, next.as_deref().unwrap_or(keys::END));
+            state.failure().map_or(Ok(()), Err)?;
         }
         if state
             .disk_usage()

@@ -6,7 +6,7 @@ use crate::api::SnapshotProgress;
 use crate::backoff::Backoff;
 use crate::clock::Instant;
 use crate::error::{Error, ErrorCode, Result};
-use crate::replica::raft::snapshot::{self, CHUNK_RETRY_MS, Chunk, Fetch, SnapshotName};
+use crate::replica::raft::snapshot::{self, Chunk, Fetch, OFFER_IDLE_MS, SnapshotName};
 use crate::store::state::GenerationBuilder;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 // Otherwise the source would release the snapshot between two attempts.
-const _: () = assert!(CHUNK_RETRY_MS as u128 > RETRY_INTERVAL.as_millis());
+const _: () = assert!(OFFER_IDLE_MS as u128 > RETRY_INTERVAL.as_millis());
 const READ_AHEAD_CHUNKS: usize = 2;
 
 /// Fetches a snapshot and returns the finished generation.
@@ -98,7 +98,7 @@ fn read_chunk(
         }
         let backoff = backoff.get_or_insert_with(|| {
             log::warn!("cannot fetch a snapshot chunk, retrying: {error}");
-            Backoff::up_to(RETRY_INTERVAL).within(Duration::from_millis(CHUNK_RETRY_MS))
+            Backoff::up_to(RETRY_INTERVAL).within(Duration::from_millis(OFFER_IDLE_MS))
         });
         if !backoff.sleep() {
             return Err(error);

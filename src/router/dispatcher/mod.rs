@@ -1,16 +1,14 @@
 //! The routing and retry policy, as a state machine without I/O.
 //!
-//! A [`Dispatcher`] executes one pipeline of transactions. It works in *rounds*: it assigns the next
-//! unfinished transactions to groups, sends each group its portion as one *attempt*, and waits for all
-//! attempts before it plans the next round. A round uses a single slot-to-group mapping and a group executes
-//! a prefix of its portion, so transactions that share a key take effect in order, however often they are
-//! retried or redirected.
+//! A [`Dispatcher`] executes one pipeline of transactions. It works in *rounds*: it takes the next unfinished
+//! transactions for as long as they belong to one group, and sends that *portion* as one *attempt*. A group executes a
+//! prefix of its portion, so the transactions take effect in their order, however often they are retried or
+//! redirected. Only a [read that spans groups](spread_read) has several attempts in a round, one for each group.
 //!
 //! | An attempt ends with | The dispatcher |
 //! |---|---|
 //! | results | continues after them, and restarts the timeout |
 //! | [`Stop::NotOwner`] | follows the redirect, or waits for newer routes |
-//! | [`Stop::Whole`] | joins the shares of scattered commands, and sends all of database 0 to that group |
 //! | [`Stop::Retry`], or there is no leader | backs off and retries until the timeout |
 //! | [`Stop::Throttled`] | backs off, and restarts the timeout |
 //! | [`Stop::Blocked`] | sends the blocking command again, until its own timeout |
@@ -20,24 +18,26 @@
 //! | no reply | repeats the reads, or *resolves* an attempt that has writes |
 //!
 //! To resolve an attempt is to ask its group for its [receipt](crate::kv::receipts). Nothing else is sent until that
-//! has arrived. If it never does, the outcome of the writes is unknown.
+//! has arrived. If it never does, the outcome of the writes is unknown, and the node keeps a [doubt](doubts).
 
-mod gather;
+pub(super) mod doubts;
 pub(super) mod lane;
 pub(super) mod routes;
 pub(super) mod sessions;
+mod spread_read;
 mod wait;
 
-use self::gather::GatherState;
+use self::doubts::{Claim, Gate};
 use self::lane::{Choice, Lane};
 use self::sessions::PooledSession;
+use self::spread_read::{MAX_SHARE_KEYS, SpreadRead, Step};
 use self::wait::{OUTAGE_BACKOFF, WaitState};
 use super::errors::{cross_slot, moved, no_leader, unexpected_reply};
 use crate::access::Caller;
-use crate::api::slots::{SlotTable, database_slots};
+use crate::api::slots::SlotTable;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::receipts::{ReceiptId, decode_results};
-use crate::kv::{Atomicity, Command, Outcome, Request, Response, SharedSources, Stop, Transaction};
+use crate::kv::{Command, Outcome, Request, Response, SharedSources, Stop, Transaction};
 use routes::{Routes, address_of};
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
@@ -48,9 +48,6 @@ use std::time::Duration;
 pub const REPLY_MARGIN: Duration = Duration::from_millis(300);
 /// A group is not blamed for missing a shorter deadline, which does not even allow for an election.
 const MIN_FAIR_TIMEOUT: Duration = Duration::from_secs(2);
-/// When more than this many portions' worth of replies are buffered, requests are sent only to the group that has
-/// the oldest unfinished transaction.
-const MAX_BUFFERED_PORTIONS: usize = 4;
 
 /// Bounds the work of one round. A single transaction may exceed the byte limits.
 #[derive(Debug, Clone, Copy)]
@@ -167,14 +164,14 @@ pub enum AttemptResult {
     NoReply(Error),
 }
 
-/// A transaction, or the share of a scattered transaction that belongs to one group.
+/// A transaction, or a share of the [`SpreadRead`].
 #[derive(Debug)]
 struct Part {
     /// The position of the transaction in the pipeline.
     position: usize,
     transaction: Transaction,
-    /// For a share, where each command's reply belongs in the [`GatherState`].
-    reply_indices: Vec<usize>,
+    /// For a share, the indices of its keys.
+    key_indices: Vec<usize>,
     /// The group and the receipt of an attempt that may have executed this part, but received no reply.
     unresolved: Option<(u32, ReceiptId)>,
     is_finished: bool,
@@ -182,7 +179,11 @@ struct Part {
 
 impl Part {
     fn new(position: usize, transaction: Transaction) -> Part {
-        Part { position, transaction, reply_indices: Vec::new(), unresolved: None, is_finished: false }
+        Part { position, transaction, key_indices: Vec::new(), unresolved: None, is_finished: false }
+    }
+
+    fn is_share(&self) -> bool {
+        !self.key_indices.is_empty()
     }
 }
 
@@ -190,11 +191,11 @@ impl Part {
 #[derive(Debug)]
 enum ResultState {
     Pending,
-    Gathering(Box<GatherState>),
     Ready { result: Result<Outcome>, bytes: usize },
 }
 
 /// The location of a part's keys.
+#[derive(PartialEq, Eq)]
 enum Placement {
     Group(u32),
     Spanning,
@@ -226,12 +227,14 @@ struct InFlight {
 }
 
 /// What an attempt does with its portion, which says what to do if it gets no reply.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 enum Purpose {
     Read,
     /// It has no receipt if it goes to this node's own replica, which reports the outcome if anyone can.
     Write(Option<ReceiptId>),
     Resolve,
+    /// It resolves the doubts of the node instead, and leaves its portion to a later attempt.
+    Settle(Claim),
 }
 
 /// Decides where and when the transactions of a pipeline are sent. See the module documentation.
@@ -261,6 +264,12 @@ pub struct Dispatcher {
     waiting: Option<WaitState>,
     /// Held from the first attempt that needs a receipt until the last result is ready.
     session: Option<PooledSession>,
+    /// Set while the first unfinished transaction is a read that spans groups.
+    spread_read: Option<Box<SpreadRead>>,
+    /// The requests with unknown outcomes that the node's doubts have yet to get, each with its group.
+    new_doubts: Vec<(u32, ReceiptId)>,
+    /// An [attempt](Transaction::attempt) that has found nothing, and the transactions behind it. They get no results.
+    pub(super) held_back: Vec<Transaction>,
 }
 
 impl Dispatcher {
@@ -286,6 +295,9 @@ impl Dispatcher {
             group_failures: Vec::new(),
             waiting: None,
             session: None,
+            spread_read: None,
+            new_doubts: Vec::new(),
+            held_back: Vec::new(),
         }
     }
 
@@ -299,6 +311,12 @@ impl Dispatcher {
         loop {
             while self.parts.front().is_some_and(|part| part.is_finished) {
                 self.parts.pop_front();
+            }
+            for (group, id) in self.new_doubts.drain(..) {
+                routes.doubts.record(group, &self.caller, id);
+            }
+            while self.spread_read.is_some() && !self.parts.front().is_some_and(Part::is_share) {
+                self.advance_spread_read(now, routes);
             }
             if self.parts.is_empty() {
                 self.session = None;
@@ -379,7 +397,7 @@ impl Dispatcher {
 
     /// Returns the size of the replies that have not been delivered.
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.buffered_bytes
+        self.buffered_bytes + self.spread_read.as_ref().map_or(0, |read| read.bytes())
     }
 
     /// Returns the size of the transactions that remain.
@@ -444,12 +462,7 @@ impl Dispatcher {
         }
         let deadline = *self.deadline.get_or_insert(now + self.options.timeout);
         if portions.is_empty() {
-            portions = self.assign_parts(routes);
-        }
-
-        // If many results wait for an earlier one, send only the portion with the oldest part.
-        if self.buffered_bytes > MAX_BUFFERED_PORTIONS * self.options.limits.reply_bytes {
-            portions.truncate(1);
+            portions = self.assign_parts(now, routes);
         }
 
         // Let the lane of each group choose a member, wait or give up.
@@ -457,13 +470,13 @@ impl Dispatcher {
         let mut resume_at = None::<Duration>;
         let mut has_failed = false;
         for (group, portion) in portions {
-            let stale = self.options.stale;
-            let lane = self.lane(group);
-            let choice = lane.choose(now, deadline, routes, stale);
-            self.needs_route_refresh |= lane.take_needs_route_refresh();
+            let (choice, claim) = self.choose(group, &portion, (now, deadline), routes);
             match choice {
                 Choice::Send { destination, relay } => {
-                    let purpose = self.purpose_of(&portion, destination, routes);
+                    let purpose = match claim {
+                        Some(claim) => Purpose::Settle(claim),
+                        None => self.purpose_of(&portion, destination, routes),
+                    };
                     let attempt = InFlight { group, destination, relay, portion, purpose, result: None };
                     attempts.push(self.start_attempt(attempt, deadline.saturating_sub(now), routes));
                 }
@@ -492,20 +505,47 @@ impl Dispatcher {
         (!has_failed).then(|| Action::Sleep(resume_at.saturating_sub(now)))
     }
 
-    /// Returns the portions of the attempts that must be resolved.
+    /// Decides what to do with the `portion` of `group`. With a claim, the attempt must settle those doubts instead.
+    fn choose(
+        &mut self,
+        group: u32,
+        portion: &[usize],
+        (now, deadline): (Duration, Duration),
+        routes: &Routes<'_>,
+    ) -> (Choice, Option<Claim>) {
+        let stale = self.options.stale;
+        let mut choice = self.lane(group).choose(now, deadline, routes, stale);
+        self.needs_route_refresh |= self.lane(group).take_needs_route_refresh();
+        let is_resolving = self.parts[portion[0]].unresolved.is_some();
+        if stale || is_resolving || !matches!(choice, Choice::Send { .. }) {
+            return (choice, None);
+        }
+        match routes.doubts.gate(group, &self.caller) {
+            Gate::Open => {}
+            Gate::Claimed(claim) => return (choice, Some(claim)),
+            Gate::Busy => {
+                // A leader settles doubts at once, so the time runs out only if there is none.
+                let error = no_leader(group).outcome(ErrorOutcome::NotExecuted);
+                self.lane(group).back_off(error, now, deadline);
+                choice = self.lane(group).choose(now, deadline, routes, stale);
+            }
+        }
+        (choice, None)
+    }
+
+    /// Returns the portion of the attempt that must be resolved, if there is one.
     fn unresolved_portions(&self) -> Portions {
         let mut portions = Portions::new();
-        for (index, part) in self.parts.iter().enumerate().take(self.options.limits.transactions) {
-            if let Some((group, _)) = part.unresolved {
-                add_to_portion(&mut portions, group, index);
-            }
+        for (index, part) in self.parts.iter().enumerate().filter(|(_, part)| !part.is_finished) {
+            let Some((group, _)) = part.unresolved else { break };
+            add_to_portion(&mut portions, group, index);
         }
         portions
     }
 
-    /// Assigns the leading unfinished parts to groups, splitting or failing those that span groups. The first
-    /// portion holds the oldest part.
-    fn assign_parts(&mut self, routes: &Routes<'_>) -> Portions {
+    /// Assigns the leading unfinished parts to a group, or the shares of a read to theirs. A leading part that spans
+    /// groups is split or fails.
+    fn assign_parts(&mut self, now: Duration, routes: &Routes<'_>) -> Portions {
         let limits = self.options.limits;
         let mut portions = Portions::new();
         let mut index = 0;
@@ -517,18 +557,21 @@ impl Dispatcher {
                 index += 1;
                 continue;
             }
-            if part.transaction.atomicity == Atomicity::Share && self.redirects.is_whole(0) {
-                self.join_shares(index);
-                continue;
-            }
+            let placement = self.place(part, routes);
             let size = sources.size_of(&part.transaction);
-            if bytes + size > limits.request_bytes && !portions.is_empty() {
+            // Two groups have no common order, so a transaction waits for the earlier ones of another group.
+            let may_join = match (&self.spread_read, portions.first()) {
+                (Some(_), _) => part.is_share(),
+                (None, Some((group, _))) => placement == Placement::Group(*group),
+                (None, None) => true,
+            };
+            if !may_join || bytes + size > limits.request_bytes && !portions.is_empty() {
                 break;
             }
-            match self.place(part, routes) {
+            match placement {
                 Placement::Group(group) => add_to_portion(&mut portions, group, index),
                 Placement::Spanning => {
-                    self.split(index, routes);
+                    self.split(index, now, routes);
                     continue;
                 }
                 Placement::Unowned => {
@@ -563,84 +606,49 @@ impl Dispatcher {
         }
     }
 
-    /// Replaces a part that spans groups with one share per group, or fails it if it must be atomic.
-    fn split(&mut self, index: usize, routes: &Routes<'_>) {
-        let Transaction { id, preconditions, atomicity, .. } = &self.parts[index].transaction;
-        // Shares cannot inherit a request ID, because a retry may split the transaction differently.
-        if !atomicity.allows_split() || !preconditions.is_empty() || id.is_some() {
-            self.needs_route_refresh |= !self.redirects.ranges().is_empty();
-            return self.finish(index, Err(cross_slot(&self.parts[index].transaction)));
+    /// Replaces a read that spans groups with its shares. Any other transaction fails, because it must be atomic.
+    fn split(&mut self, index: usize, now: Duration, routes: &Routes<'_>) {
+        let part = &mut self.parts[index];
+        let mut key_indices = std::mem::take(&mut part.key_indices);
+        if key_indices.is_empty() {
+            let DispatchOptions { gathered_bytes, timeout, .. } = self.options;
+            let Some(read) = SpreadRead::new(&part.transaction, part.position, gathered_bytes, now + timeout)
+            else {
+                self.needs_route_refresh |= !self.redirects.ranges().is_empty();
+                return self.finish(index, Err(cross_slot(&self.parts[index].transaction)));
+            };
+            key_indices.extend(0..read.keys().len());
+            self.spread_read = Some(Box::new(read));
         }
+        self.parts.remove(index);
+        self.insert_shares(index, key_indices, routes);
+    }
 
-        // Remove the part. If it is itself a share, the state that gathers the replies exists already.
-        let result_index = self.parts[index].position - self.delivered;
-        let mut gather_state = match std::mem::replace(&mut self.results[result_index], ResultState::Pending)
-        {
-            ResultState::Gathering(gather_state) => gather_state,
-            _ => {
-                let part = &mut self.parts[index];
-                let Some((per_key, gather)) = part.transaction.commands.first().and_then(Command::scatter)
-                else {
-                    return self
-                        .finish(index, Err(Error::new(ErrorCode::Internal, "cannot split the command")));
-                };
-                part.reply_indices = (0..per_key.len()).collect();
-                part.transaction.commands = per_key.into();
-                Box::new(GatherState::new(gather, part.reply_indices.len(), self.options.gathered_bytes))
-            }
-        };
-        let Some(part) = self.parts.remove(index) else { return };
-        let Part { position, transaction, reply_indices, .. } = part;
-
-        // Sort the commands, which have one key each, into one share per group.
-        let mut shares = BTreeMap::<Option<u32>, Part>::new();
-        for (command, reply_index) in transaction.commands.into_iter().zip(reply_indices) {
-            let group = command.slots().next().and_then(|slot| self.owner(slot, routes));
-            let share = shares.entry(group).or_insert_with(|| {
-                let transaction = Transaction {
-                    atomicity: Atomicity::Share,
-                    leaves_no_mark: transaction.leaves_no_mark,
-                    ..Transaction::default()
-                };
-                Part::new(position, transaction)
-            });
-            share.transaction.commands.push(command);
-            share.reply_indices.push(reply_index);
+    /// Inserts the shares for these keys of the spread read before the part at `index`.
+    fn insert_shares(&mut self, index: usize, key_indices: Vec<usize>, routes: &Routes<'_>) {
+        let Some(read) = &self.spread_read else { return };
+        let mut by_owner = BTreeMap::<Option<u32>, Vec<usize>>::new();
+        for key_index in key_indices {
+            by_owner.entry(self.owner(read.keys()[key_index].slot(), routes)).or_default().push(key_index);
         }
-
-        // The shares take the place of the part, which preserves the order of the pipeline.
-        gather_state.split_share(shares.len());
-        self.store_gather_state(result_index, gather_state);
-        for (offset, share) in shares.into_values().enumerate() {
-            self.parts.insert(index + offset, share);
+        for indices in by_owner.values().flat_map(|indices| indices.chunks(MAX_SHARE_KEYS)).rev() {
+            let share =
+                Part { key_indices: indices.to_vec(), ..Part::new(read.position, read.share(indices)) };
+            self.parts.insert(index, share);
         }
     }
 
-    /// Moves the commands of the other unfinished shares of a transaction into its first one, which is at `index`.
-    fn join_shares(&mut self, index: usize) {
-        let position = self.parts[index].position;
-        while let Some(share) = self.parts.get(index + 1)
-            && share.position == position
-            && let Some(share) = self.parts.remove(index + 1)
-        {
-            if share.is_finished {
-                continue;
-            }
-            self.parts[index].transaction.commands.extend(share.transaction.commands);
-            self.parts[index].reply_indices.extend(share.reply_indices);
-            if let ResultState::Gathering(gather_state) = &mut self.results[position - self.delivered] {
-                gather_state.remove_share();
+    /// Begins the next stage of the spread read, or records its result.
+    fn advance_spread_read(&mut self, now: Duration, routes: &Routes<'_>) {
+        let Some(read) = &mut self.spread_read else { return };
+        let position = read.position;
+        match read.advance(now) {
+            Step::Shares(key_indices) => self.insert_shares(0, key_indices, routes),
+            Step::Finished(result) => {
+                self.spread_read = None;
+                self.store_result(position, result);
             }
         }
-        self.parts[index].transaction.atomicity = Atomicity::PerGroup;
-    }
-
-    fn store_gather_state(&mut self, result_index: usize, gather_state: Box<GatherState>) {
-        self.results[result_index] = if gather_state.is_complete() {
-            ResultState::Ready { bytes: gather_state.bytes(), result: gather_state.into_result() }
-        } else {
-            ResultState::Gathering(gather_state)
-        };
     }
 
     fn lane(&mut self, group: u32) -> &mut Lane {
@@ -666,22 +674,29 @@ impl Dispatcher {
     }
 
     fn start_attempt(&mut self, attempt: InFlight, remaining: Duration, routes: &Routes<'_>) -> Attempt {
-        let InFlight { group, destination, relay, purpose, .. } = attempt;
+        let InFlight { group, destination, relay, .. } = attempt;
         let mut parts = attempt.portion.iter().map(|index| &self.parts[*index]);
-        let (transactions, receipt) = match purpose {
-            Purpose::Read => (parts.map(|part| part.transaction.clone()).collect(), None),
-            Purpose::Write(receipt) => (parts.map(|part| part.transaction.clone()).collect(), receipt),
-            Purpose::Resolve => {
-                let resolve = |(_, id)| Transaction::single(Command::Resolve(id));
-                (Vec::from_iter(parts.find_map(|part| part.unresolved).map(resolve)), None)
+        let resolve = |id: ReceiptId| Transaction::single(Command::Resolve(id));
+        let mut request = Request::new(self.caller.clone(), Vec::new());
+        request.reply_target_bytes = self.options.limits.reply_bytes;
+        request.stale = self.options.stale;
+        match &attempt.purpose {
+            Purpose::Read => request.transactions.extend(parts.map(|part| part.transaction.clone())),
+            Purpose::Write(receipt) => {
+                request.transactions.extend(parts.map(|part| part.transaction.clone()));
+                request.receipt = *receipt;
             }
-        };
-        let request = Request {
-            reply_target_bytes: self.options.limits.reply_bytes,
-            stale: self.options.stale,
-            receipt,
-            ..Request::new(self.caller.clone(), transactions)
-        };
+            Purpose::Resolve => {
+                request
+                    .transactions
+                    .extend(parts.find_map(|part| part.unresolved).map(|(_, id)| resolve(id)));
+            }
+            Purpose::Settle(claim) => {
+                // The request that waits for this may have a read token.
+                request.caller = Caller::admin();
+                request.transactions.extend(claim.requests.iter().copied().map(resolve));
+            }
+        }
         let has_alternative = || routes.view.group(group).is_some_and(|group| group.members.len() > 1);
         let mut timeout = remaining.min(self.options.timeout);
         let mut max_silence = Duration::MAX;
@@ -724,22 +739,21 @@ impl Dispatcher {
         let part = &mut self.parts[index];
         part.is_finished = true;
         self.deadline = None;
-        let is_unknown = part.unresolved.take().is_some() && !part.transaction.is_read_only();
-        let result = result.map_err(|error| if is_unknown { unresolved(error) } else { error });
-        let result_index = part.position - self.delivered;
-        match std::mem::replace(&mut self.results[result_index], ResultState::Pending) {
-            ResultState::Gathering(mut gather_state) => {
-                self.buffered_bytes -= gather_state.bytes();
-                gather_state.finish_share(&part.reply_indices, part.transaction.is_read_only(), result);
-                self.buffered_bytes += gather_state.bytes();
-                self.store_gather_state(result_index, gather_state);
-            }
-            _ => {
-                let bytes = result_size(&result);
-                self.buffered_bytes += bytes;
-                self.results[result_index] = ResultState::Ready { result, bytes };
-            }
+        let pending = part.unresolved.take();
+        let doubt = if part.transaction.is_read_only() { None } else { pending };
+        let result = result.map_err(|error| if doubt.is_some() { unresolved(error) } else { error });
+        self.new_doubts.extend(doubt.filter(|doubt| self.new_doubts.last() != Some(doubt)));
+        let position = part.position;
+        match &mut self.spread_read {
+            Some(read) if part.is_share() => read.finish_share(&part.key_indices, result),
+            _ => self.store_result(position, result),
         }
+    }
+
+    fn store_result(&mut self, position: usize, result: Result<Outcome>) {
+        let bytes = result_size(&result);
+        self.buffered_bytes += bytes;
+        self.results[position - self.delivered] = ResultState::Ready { result, bytes };
     }
 
     /// Applies the results of the round's attempts.
@@ -753,6 +767,13 @@ impl Dispatcher {
             record_hints(&attempt, &result, self.options.stale, now, routes);
             match result {
                 AttemptResult::Executed { mut response, .. } => {
+                    if let Purpose::Settle(claim) = &mut attempt.purpose
+                        && !response.results.is_empty()
+                    {
+                        claim.settled = response.results.len();
+                        self.lanes.retain(|lane| lane.group() != group);
+                        continue;
+                    }
                     // A receipt holds the results of the attempt whose reply was lost.
                     if matches!(attempt.purpose, Purpose::Resolve) && !response.results.is_empty() {
                         let Some(results) = self.settle_receipt(&attempt, response) else { continue };
@@ -773,7 +794,7 @@ impl Dispatcher {
                 }
                 AttemptResult::NoReply(error) => {
                     self.lane(group).unreachable(unreachable(&attempt, &error, routes));
-                    self.settle_unknown(&attempt, unknown_outcome(&attempt, &error, routes));
+                    self.settle_unknown(&attempt, unknown_outcome(&attempt, &error, routes), routes);
                 }
                 AttemptResult::Failed(error) => {
                     let is_overloaded = error.code() == ErrorCode::Overloaded;
@@ -836,6 +857,12 @@ impl Dispatcher {
             self.lanes.iter_mut().for_each(Lane::reset_redirects);
         }
         for (index, result) in attempt.portion.iter().zip(results) {
+            let Part { position, transaction, .. } = &self.parts[*index];
+            if self.waiting.is_none() && transaction.is_vain_attempt(&result) {
+                self.results.truncate(position - self.delivered);
+                self.held_back = self.parts.drain(*index..).map(|part| part.transaction).collect();
+                return;
+            }
             self.finish(*index, result);
         }
 
@@ -874,11 +901,7 @@ impl Dispatcher {
                     lane.back_off(moved(), now, deadline);
                 }
             }
-            Some(Stop::Whole) => {
-                self.needs_route_refresh = true;
-                self.redirects.assign(&database_slots(0), group);
-                self.lane(group).redirected(now, deadline);
-            }
+            Some(Stop::Whole) => self.fail_portion(&attempt.portion[executed..], &unexpected_reply()),
             Some(Stop::Blocked { rank, resolved }) => self.continue_wait(rank, resolved),
             Some(Stop::Retry(error)) => self.lane(group).back_off(error, now, deadline),
             Some(stop @ Stop::Throttled) => {
@@ -916,7 +939,7 @@ impl Dispatcher {
         let can_wait_for_capacity = code == ErrorCode::Overloaded && now + timeout / 4 < deadline;
         if code == ErrorCode::UnknownOutcome {
             lane.rejected(Error::new(ErrorCode::Unreachable, "the leader did not complete the request"));
-            self.settle_unknown(attempt, error);
+            self.settle_unknown(attempt, error, routes);
         } else if can_wait_for_capacity || code.is_data_in_transit() {
             lane.back_off(error, now, deadline);
         } else if code.is_misdirected() {
@@ -936,20 +959,26 @@ impl Dispatcher {
     }
 
     /// Handles an attempt that may have been executed. If it has no receipt, its writes fail with `error`.
-    fn settle_unknown(&mut self, attempt: &InFlight, error: Error) {
-        let Purpose::Write(receipt) = attempt.purpose else { return };
-        if receipt.is_none() {
-            self.blame(attempt.group, &error);
-        }
-        for &index in &attempt.portion {
-            if let Some(id) = receipt {
-                self.parts[index].unresolved = Some((attempt.group, id));
-            } else if self.parts[index].transaction.is_read_only() {
+    fn settle_unknown(&mut self, attempt: &InFlight, error: Error, routes: &Routes<'_>) {
+        match attempt.purpose {
+            Purpose::Read | Purpose::Resolve | Purpose::Settle(_) => {}
+            Purpose::Write(Some(id)) => self.await_receipt(attempt, id),
+            Purpose::Write(None) => {
+                // Resolving any request waits for the entries in flight.
+                self.new_doubts.push((attempt.group, routes.sessions.acquire().next_id()));
+                self.blame(attempt.group, &error);
                 let read_error = self.lane(attempt.group).final_error();
-                self.finish(index, Err(read_error));
-            } else {
-                self.finish(index, Err(error.clone()));
+                for &index in &attempt.portion {
+                    let is_read = self.parts[index].transaction.is_read_only();
+                    self.finish(index, Err(if is_read { read_error.clone() } else { error.clone() }));
+                }
             }
+        }
+    }
+
+    fn await_receipt(&mut self, attempt: &InFlight, id: ReceiptId) {
+        for &index in &attempt.portion {
+            self.parts[index].unresolved = Some((attempt.group, id));
         }
     }
 
@@ -1026,8 +1055,10 @@ fn unresolved(error: Error) -> Error {
         "the write was sent to a member that did not reply, and asking for its outcome failed: {}",
         error.detail()
     );
-    Error::new(ErrorCode::UnknownOutcome, detail)
-        .hint("check `catstore status`, then read the key, or retry with the same Catstore-Request-Id")
+    Error::new(ErrorCode::UnknownOutcome, detail).hint(
+        "check `catstore status`, then read the key through this server, \
+            or retry with the same Catstore-Request-Id",
+    )
 }
 
 /// Returns the error for a slot without a known owner.

@@ -8,6 +8,7 @@
 //! A member learns its own group's leader from its replica. For other groups, a node relies on the view and on hints
 //! from earlier replies. A stale leader costs an extra round trip.
 
+use super::doubts::Doubts;
 use super::sessions::Sessions;
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet};
 use crate::kv::{OutPhase, Published};
@@ -32,6 +33,8 @@ pub struct Routes<'a> {
     pub hints: &'a PeerHints,
     /// The node's sessions.
     pub sessions: &'a Sessions,
+    /// The node's writes that may still take effect.
+    pub doubts: &'a Doubts,
 }
 
 /// The state of a worker's own replica.

@@ -2,9 +2,9 @@ use super::*;
 use crate::api::slots::database_slots;
 use crate::api::{ClusterView, GroupView, MemberView, SlotSet, SlotSpan};
 use crate::kv::receipts::encode_result;
-use crate::kv::{Command, Departure, Key, KeyCommand, Reply, StringCommand};
+use crate::kv::{Command, Departure, Expected, Key, KeyCommand, Reply, StringCommand};
 use crate::replica::Leader;
-use crate::router::{LocalMember, PeerHints, Sessions, WorkerIdentity};
+use crate::router::{Doubts, LocalMember, PeerHints, Sessions, WorkerIdentity};
 use proptest::prelude::*;
 
 const TIMEOUT: Duration = Duration::from_secs(9);
@@ -24,6 +24,10 @@ fn increment(name: &str, by: i64) -> Transaction {
 
 fn delete(names: &[&str]) -> Transaction {
     Transaction::single(KeyCommand::Delete(names.iter().map(|name| key(name)).collect()))
+}
+
+fn get_many(names: &[&str]) -> Transaction {
+    Transaction::single(StringCommand::GetMany(names.iter().map(|name| key(name)).collect()))
 }
 
 fn multi(transactions: impl IntoIterator<Item = Transaction>) -> Transaction {
@@ -46,7 +50,7 @@ fn not_sent() -> AttemptResult {
 fn echo(transaction: &Transaction) -> Result<Outcome> {
     let name = |key: &Key| Reply::Bytes(key.to_vec().into());
     let reply = |command: &Command| match command {
-        Command::String(StringCommand::GetMany(keys)) => Reply::Array(keys.iter().map(name).collect()),
+        Command::Resolve(_) => Reply::Bytes("".into()),
         Command::Key(KeyCommand::Delete(keys)) => Reply::Integer(keys.len() as i64),
         command => name(command.keys()[0]),
     };
@@ -106,6 +110,7 @@ struct TestNode {
     view: ClusterView,
     hints: PeerHints,
     sessions: Sessions,
+    doubts: Doubts,
     leader_of_own_group: Option<Leader>,
     options: DispatchOptions,
     now: Duration,
@@ -130,6 +135,7 @@ impl TestNode {
             view: ClusterView { groups, slots, ..ClusterView::default() },
             hints: PeerHints::default(),
             sessions: Sessions::new(1),
+            doubts: Doubts::default(),
             leader_of_own_group: None,
             options: DispatchOptions::new(TIMEOUT),
             now: Duration::ZERO,
@@ -145,8 +151,16 @@ impl TestNode {
             is_stuck: false,
             published: None,
         });
-        dispatcher
-            .poll(self.now, &Routes { view: &self.view, local, hints: &self.hints, sessions: &self.sessions })
+        dispatcher.poll(
+            self.now,
+            &Routes {
+                view: &self.view,
+                local,
+                hints: &self.hints,
+                sessions: &self.sessions,
+                doubts: &self.doubts,
+            },
+        )
     }
 
     /// Runs a pipeline. `reply` is called with each attempt and the index of the member it is sent to. An attempt
@@ -207,8 +221,8 @@ fn overload_error_fails_the_remaining_transactions_for_that_group() {
     for fails_whole_attempt in [false, true] {
         let mut node = TestNode::new(&["b"]);
         node.options.limits.transactions = 3;
-        let mut pipeline = ["a", "b", "a", "a", "b"].map(|name| increment(name, 1)).to_vec();
-        pipeline.push(delete(&["a", "b"]));
+        let mut pipeline = ["a", "a", "b", "a", "b"].map(|name| increment(name, 1)).to_vec();
+        pipeline.push(get_many(&["a", "b"]));
         let results = node.run(pipeline, |attempt, member| {
             if member == 3 {
                 return executed(attempt);
@@ -221,7 +235,7 @@ fn overload_error_fails_the_remaining_transactions_for_that_group() {
             AttemptResult::Executed { response, leader: None }
         });
         let rejected = Some(ErrorCode::Overloaded);
-        assert_eq!(codes(&results), [rejected, None, rejected, rejected, None, rejected]);
+        assert_eq!(codes(&results), [rejected, rejected, None, rejected, None, rejected]);
     }
 }
 
@@ -371,36 +385,120 @@ fn member_uses_the_leader_reported_by_its_own_replica() {
 fn atomic_transaction_across_groups_is_rejected_before_it_is_sent() {
     let mut node = TestNode::new(&["b"]);
     let spanning = || [increment("a", 1), increment("b", 1)];
-    let with_id = delete(&["a", "b"]).with_id(Some("id".to_owned()));
-    let results = node.run(vec![multi(spanning()), with_id], |attempt, _| executed(attempt));
-    assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 2]);
+    let with_id = get_many(&["a", "b"]).with_id(Some("id".to_owned()));
+    let results =
+        node.run(vec![multi(spanning()), delete(&["a", "b"]), with_id], |attempt, _| executed(attempt));
+    assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 3]);
     assert!(results[0].as_ref().unwrap_err().to_string().contains("{hash tag}"));
     assert!(node.asked.is_empty());
 }
 
-#[test]
-fn scattered_command_is_gathered_in_order() {
-    let mut node = TestNode::new(&["b", "d"]);
-    let names = ["a", "b", "c", "d"];
-    let get_many = Transaction::single(StringCommand::GetMany(names.map(key).to_vec()));
-    let mut results = node.run(vec![get_many], |attempt, _| {
-        assert_eq!(attempt.request.transactions.len(), 1, "each group's share is atomic");
-        executed(attempt)
-    });
-    let expected = Reply::Array(names.map(|name| Reply::Bytes(name.into())).to_vec());
-    assert_eq!(results.remove(0).unwrap().into_reply(), expected);
+/// Keys whose values are their versions.
+#[derive(Default)]
+struct Versions(BTreeMap<Key, u64>);
+
+impl Versions {
+    fn write(&mut self, name: &str) {
+        *self.0.entry(key(name)).or_insert(1) += 1;
+    }
+
+    fn of(&self, key: &Key) -> u64 {
+        self.0.get(key).copied().unwrap_or(1)
+    }
+
+    fn read<'a>(&self, keys: impl IntoIterator<Item = &'a Key>) -> Reply {
+        Reply::Array(keys.into_iter().map(|key| Reply::Integer(self.of(key) as i64)).collect())
+    }
+
+    fn execute(&self, attempt: &Attempt) -> AttemptResult {
+        let execute = |share: &Transaction| {
+            let mut conditions = share.preconditions.iter();
+            Ok(match conditions.position(|check| check.expected != Expected::Version(self.of(&check.key))) {
+                Some(index) => Outcome::PreconditionFailed { index, current: None },
+                None => Outcome::Executed(share.commands.iter().map(|read| self.read(read.keys())).collect()),
+            })
+        };
+        let results = attempt.request.transactions.iter().map(execute).collect();
+        AttemptResult::Executed { response: Response { results, ..Response::default() }, leader: None }
+    }
 }
 
 #[test]
-fn partial_failure_of_a_scattered_write_is_reported() {
-    let mut node = TestNode::new(&["b"]);
-    let get_many = Transaction::single(StringCommand::GetMany(vec![key("a"), key("b")]));
-    let reply = |attempt: &Attempt, member| if member == 3 { not_sent() } else { executed(attempt) };
-    let results = node.run(vec![delete(&["a", "b"]), get_many, get("a")], reply);
-    assert_eq!(codes(&results), [Some(ErrorCode::UnknownOutcome), Some(ErrorCode::NoQuorum), None]);
-    assert!(results[0].as_ref().unwrap_err().detail().starts_with("partially applied"));
-    let results = node.run(vec![delete(&["a", "b"])], |_, _| not_sent());
-    assert_eq!(codes(&results), [Some(ErrorCode::NoQuorum)], "nothing was written");
+fn spread_read_ends_although_the_keys_of_one_group_never_rest() {
+    for (busy, code) in [(&["a", "c"][..], None), (&["b"], None), (&["a", "b"], Some(ErrorCode::Overloaded))]
+    {
+        let mut node = TestNode::new(&["b"]);
+        let mut versions = Versions::default();
+        let mut dispatcher = Dispatcher::new(Caller::admin(), vec![get_many(&["a", "b", "c"])], node.options);
+        let results = loop {
+            match node.poll(&mut dispatcher) {
+                Action::Send(attempts) => {
+                    for attempt in attempts {
+                        busy.iter().for_each(|name| versions.write(name));
+                        dispatcher.complete(attempt.id, versions.execute(&attempt));
+                    }
+                    node.now += Duration::from_millis(100);
+                }
+                Action::Deliver(results) => break results,
+                action => panic!("unexpected {action:?}"),
+            }
+        };
+        assert_eq!(codes(&results), [code], "{busy:?}");
+    }
+}
+
+#[test]
+fn spread_read_fails_with_any_of_its_groups() {
+    let reply = |attempt: &Attempt, member| {
+        if member == 3 { not_sent() } else { Versions::default().execute(attempt) }
+    };
+    let results = TestNode::new(&["b"]).run(vec![get_many(&["a", "b"]), get("a")], reply);
+    assert_eq!(codes(&results), [Some(ErrorCode::NoQuorum), None]);
+}
+
+#[test]
+fn next_request_to_a_group_settles_an_unknown_outcome_first() {
+    for leader in [None, Some(Leader::Local)] {
+        let mut node = TestNode::new(&["b"]);
+        node.leader_of_own_group = leader;
+        let mut receipts = Vec::new();
+        let results = node.run(vec![increment("a", 1)], |attempt, _| {
+            receipts.extend(attempt.request.receipt);
+            AttemptResult::Failed(error(ErrorCode::UnknownOutcome))
+        });
+        assert_eq!(codes(&results), [Some(ErrorCode::UnknownOutcome)]);
+
+        // No read gets past it, but another group is not affected.
+        let results = node.run(vec![get("a"), get("b")], |attempt, _| match resolved_id(attempt) {
+            Some(_) => no_reply(),
+            None => executed(attempt),
+        });
+        assert_eq!(codes(&results), [Some(ErrorCode::NoQuorum), None]);
+
+        let mut resolved = Vec::new();
+        for _ in 0..2 {
+            let results = node.run(vec![get("a")], |attempt, _| {
+                resolved.push(resolved_id(attempt));
+                executed(attempt)
+            });
+            assert_eq!(codes(&results), [None]);
+        }
+        let [Some(id), None, None] = resolved[..] else { panic!("{resolved:?}") };
+        assert!(leader.is_some() || receipts == [id]);
+    }
+}
+
+#[test]
+fn request_that_waits_for_another_to_settle_an_outcome_is_told_the_remedy() {
+    let mut node = TestNode::new(&[]);
+    node.doubts.record(0, &Caller::admin(), node.sessions.acquire().next_id());
+    let _claimed = node.doubts.gate(0, &Caller::admin());
+    let error = node.run(vec![get("a")], |_, _| unreachable!()).remove(0).unwrap_err();
+    assert_eq!(
+        (error.code(), error.stated_outcome()),
+        (ErrorCode::NoQuorum, Some(ErrorOutcome::NotExecuted))
+    );
+    assert!(format!("{error:?}").contains("catstore promote"), "{error:?}");
 }
 
 #[test]
@@ -415,8 +513,7 @@ fn redirect_moves_a_whole_transaction_unless_it_now_spans_groups() {
         let owner = |other: &Key| if *other == key(moved) { 3 } else { 0 };
         let results =
             node.run(vec![atomic(), delete(&["a", "b"])], |attempt, _| executed_by_owner(attempt, owner));
-        assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot), None]);
-        assert_eq!(results[1].as_ref().unwrap(), &Outcome::Executed([Reply::Integer(2)].into()));
+        assert_eq!(codes(&results), [Some(ErrorCode::CrossSlot); 2]);
     }
 }
 
@@ -429,28 +526,6 @@ fn pipeline_follows_a_whole_database_in_order() {
         if attempt.group == 0 { executed_prefix(attempt, 0, Some(moved.clone())) } else { executed(attempt) }
     });
     assert_eq!(codes(&results), [None; 3]);
-}
-
-#[test]
-fn command_that_was_split_by_an_old_view_runs_whole_in_a_whole_database() {
-    let mut transactions_with_effect = Vec::new();
-    let results = TestNode::new(&["b"]).run(vec![delete(&["a", "b", "c"])], |attempt, _| {
-        let transaction = &attempt.request.transactions[0];
-        if attempt.group == 0 {
-            return executed_prefix(
-                attempt,
-                0,
-                Some(Stop::NotOwner { slot: key("a").slot(), departure: None }),
-            );
-        }
-        if transaction.atomicity == Atomicity::Share {
-            return executed_prefix(attempt, 0, Some(Stop::Whole));
-        }
-        transactions_with_effect.push(transaction.keys().count());
-        executed(attempt)
-    });
-    assert_eq!(results[0].as_ref().unwrap(), &Outcome::Executed([Reply::Integer(3)].into()));
-    assert_eq!(transactions_with_effect, [3]);
 }
 
 #[test]
@@ -477,7 +552,7 @@ fn long_pipeline_is_sent_in_portions_and_times_out_once() {
     });
     assert_eq!(node.now, TIMEOUT);
     let unknown = codes(&results).into_iter().filter(|code| *code == Some(ErrorCode::UnknownOutcome)).count();
-    assert_eq!((unknown, results.iter().flatten().count()), (5, 100), "the healthy group is not affected");
+    assert_eq!((unknown, results.iter().flatten().count()), (1, 100), "the healthy group is not affected");
 }
 
 #[test]
@@ -515,9 +590,27 @@ fn slow_consumer_does_not_time_out_and_buffered_replies_stay_bounded() {
 }
 
 proptest! {
+    /// Keys are written between the attempts.
+    #[test]
+    fn spread_read_returns_the_values_of_one_moment(writes in prop::collection::vec(0..8usize, 0..40)) {
+        let keys = NAMES.map(key);
+        let mut versions = Versions::default();
+        let mut moments = vec![versions.read(&keys)];
+        let mut writes = writes.chunks(2);
+        let mut results = TestNode::new(&["b", "d"]).run(vec![get_many(&NAMES)], |attempt, _| {
+            for name in writes.next().unwrap_or_default().iter().filter_map(|index| NAMES.get(*index)) {
+                versions.write(name);
+                moments.push(versions.read(&keys));
+            }
+            versions.execute(attempt)
+        });
+        let reply = results.remove(0).unwrap().into_reply();
+        prop_assert!(moments.contains(&reply), "{reply:?} is none of {moments:?}");
+    }
+
     /// Slots migrate and attempts fail at random. Every write carries its position in the pipeline.
     #[test]
-    fn writes_to_a_key_take_effect_once_and_in_order(
+    fn writes_take_effect_once_and_in_order(
         pipeline in prop::collection::vec((prop::collection::btree_set(0..5usize, 1..3), any::<bool>()), 1..30),
         events in prop::collection::vec((0..9u8, 0..5usize), 0..60),
         portion in 1..12usize,
@@ -533,6 +626,7 @@ proptest! {
         let mut owners = [0; 5];
         let mut receipts = BTreeMap::new();
         let mut applied: [Vec<usize>; 5] = Default::default();
+        let mut order = Vec::new();
         let index_of = |key: &Key| usize::from(key[0] - b'a');
         let results = node.run(transactions.collect(), |attempt, _| {
             let (event, argument) = events.next().unwrap_or((u8::MAX, 0));
@@ -556,6 +650,7 @@ proptest! {
             for transaction in &attempt.request.transactions[..response.results.len()] {
                 for command in &transaction.commands {
                     let Command::String(StringCommand::SetMany(pairs)) = command else { unreachable!() };
+                    order.push(pairs[0].1[0]);
                     for (key, value) in pairs {
                         applied[index_of(key)].push(value[0].into());
                     }
@@ -564,9 +659,7 @@ proptest! {
             receipts.insert((attempt.group, attempt.request.receipt.unwrap().number), response.results.clone());
             if event == 6 && argument < 2 { no_reply() } else { result }
         });
-        for positions in &applied {
-            prop_assert!(positions.is_sorted_by(|earlier, later| earlier < later), "{positions:?}");
-        }
+        prop_assert!(order.is_sorted_by(|earlier, later| earlier < later), "{order:?}");
         for (position, ((keys, _), code)) in pipeline.iter().zip(codes(&results)).enumerate() {
             let written = keys.iter().filter(|index| applied[**index].contains(&position)).count();
             match code {

@@ -7,9 +7,8 @@
 //! An attempt without a reply may have popped an element, or may still do so. It is resolved like any other write, even
 //! if the wait has ended meanwhile.
 
-use super::{DispatchOptions, Dispatcher, REPLY_MARGIN};
+use super::{DispatchOptions, Dispatcher, Purpose, REPLY_MARGIN};
 use crate::access::Caller;
-use crate::error::Error;
 use crate::kv::{Command, Outcome, Reply, Transaction, Wait};
 use std::time::Duration;
 
@@ -61,7 +60,9 @@ impl Dispatcher {
             && let Some(attempt) = self.round.pop()
         {
             self.lanes.clear();
-            self.settle_unknown(&attempt, Error::unknown_outcome("the wait was interrupted"));
+            if let Purpose::Write(Some(id)) = attempt.purpose {
+                self.await_receipt(&attempt, id);
+            }
         }
     }
 

@@ -4,13 +4,15 @@
 //! therefore follows migrations, produces watch events and lets other writes through, but it is not atomic.
 
 use crate::access::Caller;
+use crate::api::slots::{database_of_prefix, slots_in, split_database};
 use crate::api::{DeletedKeys, JsonBytes};
 use crate::clock::Instant;
 use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{Key, KeyCommand, ListQuery, Reply, Transaction};
+use crate::kv::{Key, KeyCommand, KeyspaceCommand, ListQuery, Outcome, Reply, Transaction};
 use crate::limits::pools;
 use crate::router::{Options, Router, Scope};
+use crate::version::WITHDRAWALS;
 use std::time::Duration;
 
 /// The number of keys that are listed per request, unless the caller sets a limit.
@@ -59,21 +61,36 @@ impl Router {
         deleted: &mut u64,
     ) -> Result<Option<JsonBytes>> {
         let began = Instant::now();
+        let is_from_start = after.as_ref().is_none_or(|after| split_database(after).1.is_empty());
+        if is_from_start && self.host.view().cluster_version >= WITHDRAWALS {
+            for group in self.groups_owning(&slots_in(database_of_prefix(&prefix)))? {
+                let withdraw = Transaction::single(KeyspaceCommand::WithdrawPrefix(prefix.clone()));
+                self.execute_on(caller, group, withdraw, options).await?;
+            }
+        }
         let mut query = ListQuery { prefix, after, limit: limit.unwrap_or(PAGE_KEYS), values: false };
         loop {
             self.check_deletion_may_continue(began)?;
             let (page, _) = self.list(caller, query.clone(), &Scope::Cluster, options).await?;
             let keys = page.keys.into_iter().map(|listed| Key::from_stored(listed.key.0.into()));
-            let keys = keys.collect::<Result<Vec<Key>>>()?;
+            let mut keys = keys.collect::<Result<Vec<Key>>>()?;
             // The number of concurrent deletions is not limited, so their pages are charged to the memory budget.
             let mut reservation = pools::REQUESTS.empty(caller.tenant());
             reservation.grow(keys.iter().map(|key| size_of::<Key>() + key.len()).sum())?;
-            for batch in keys.chunks(BATCH_KEYS) {
+            // A batch must lie in one group. The keys of a group are neighbors in the order of their slots, so a
+            // batch that spans groups is halved.
+            keys.sort_by_cached_key(Key::slot);
+            let mut batches: Vec<&[Key]> = keys.chunks(BATCH_KEYS).collect();
+            while let Some(batch) = batches.pop() {
                 self.check_deletion_may_continue(began)?;
                 let delete = Transaction::single(KeyCommand::Delete(batch.to_vec())).without_mark();
-                match self.execute(caller, delete, options).await?.into_reply() {
-                    Reply::Integer(count) => *deleted += count.unsigned_abs(),
-                    reply => return Err(reply.unexpected()),
+                match self.execute(caller, delete, options).await.map(Outcome::into_reply) {
+                    Ok(Reply::Integer(count)) => *deleted += count.unsigned_abs(),
+                    Ok(reply) => return Err(reply.unexpected()),
+                    Err(error) if error.code() == ErrorCode::CrossSlot && batch.len() > 1 => {
+                        batches.extend(batch.chunks(batch.len().div_ceil(2)));
+                    }
+                    Err(error) => return Err(error),
                 }
             }
             match page.after {

@@ -14,12 +14,14 @@ use crate::access::{Caller, Databases};
 use crate::api::slots::{database_of_prefix, database_slots, slots_in};
 use crate::api::{JsonBytes, ListPage, ListedKey, SlotSet};
 use crate::clock::{self, Instant};
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{
     DatabaseCounts, Departure, FlushQuery, KeyspaceCommand, ListEntry, ListQuery, MAX_PAGE_BYTES, Outcome,
     Page, Reply, Transaction,
 };
 use crate::limits::{Reservation, pools};
+use crate::system::random_u64;
 use futures_util::{StreamExt as _, stream};
 use merge::{Coverage, merge_pages};
 use std::collections::BTreeSet;
@@ -56,6 +58,38 @@ impl Router {
         let (page, lag_ms) = self.list_page(caller, query, scope, options).await?;
         let after = page.after.map(|after| JsonBytes(after.to_vec()));
         Ok((ListPage { keys: page.entries.into_iter().map(listed_key).collect(), after }, lag_ms))
+    }
+
+    /// Returns a random key of `database`, or `None` if no group has found one.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Router::list`].
+    pub async fn random_key(
+        &self,
+        caller: &Caller,
+        database: u8,
+        scope: &Scope,
+        options: Options,
+    ) -> Result<Option<Blob>> {
+        let _permit = self.list_permit(caller, options.timeout).await?;
+        let slots = database_slots(database);
+        let prefix = caller.stored_prefix(database, b"")?.into();
+        let list =
+            KeyspaceCommand::List(ListQuery { prefix, limit: ListQuery::RANDOM, ..ListQuery::default() });
+        // Each group's key gets the chance of that group's share of the slots.
+        let add = |(total, chosen): &mut (u64, Option<Blob>), coverage: &mut Coverage, reply| {
+            let Reply::Page(mut page) = reply else { return Err(reply.unexpected()) };
+            let share = u64::from(page.slots.intersection(&slots).count());
+            if let (Some(entry), 1..) = (page.entries.pop(), share) {
+                *total += share;
+                if random_u64()? % *total < share {
+                    *chosen = Some(entry.key);
+                }
+            }
+            coverage.add(&page.slots, page.departure)
+        };
+        Ok(self.ask_owners(caller, list, &slots, scope, options, add).await?.0.1)
     }
 
     /// Waits for one of the permits that limit concurrent listings.

@@ -88,7 +88,7 @@ impl Router {
 
         // Load the rows that the request needs, so that its evaluation does not wait for the disk.
         // Blocking commands skip this, because they must be queued in the order in which they arrive.
-        if self.should_prefetch() && request.as_blocking().is_none() {
+        if self.should_prefetch(&request) && request.as_blocking().is_none() {
             let timeout = deadline.remaining();
             Box::pin(self.prefetch(replica, &request, timeout)).await;
         }

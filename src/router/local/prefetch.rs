@@ -17,8 +17,8 @@ use std::time::Duration;
 /// Prefetching repeats lookups that are served from memory. While nothing misses the caches, a thread therefore does it
 /// for only one request in this many.
 const SAMPLE_INTERVAL: u64 = 32;
-/// After a miss, and after it starts, a thread prefetches for this many consecutive requests.
-const REQUESTS_AFTER_MISS: u64 = 1024;
+/// After a miss, and after it starts, a thread prefetches for this many consecutive transactions.
+const TRANSACTIONS_AFTER_MISS: u64 = 1024;
 /// How often a request yields before it waits on the blocking pool, which costs much more CPU time. It usually needs
 /// one yield for the row and one for the value. A forwarded request needs another, because its first yield returns
 /// immediately.
@@ -27,14 +27,17 @@ const MAX_YIELDS: usize = 3;
 const MAX_WAIT: Duration = Duration::from_millis(500);
 
 thread_local! {
-    static REQUESTS_SINCE_MISS: Cell<u64> = const { Cell::new(0) };
+    static REQUESTS: Cell<u64> = const { Cell::new(0) };
+    static TRANSACTIONS_SINCE_MISS: Cell<u64> = const { Cell::new(0) };
 }
 
 impl Router {
     /// Counts a request, and returns whether to call [`Router::prefetch`] for it.
-    pub(in crate::router) fn should_prefetch(&self) -> bool {
-        let requests = REQUESTS_SINCE_MISS.replace(REQUESTS_SINCE_MISS.get() + 1);
-        (requests < REQUESTS_AFTER_MISS || requests.is_multiple_of(SAMPLE_INTERVAL))
+    pub(in crate::router) fn should_prefetch(&self, request: &Request) -> bool {
+        let requests = REQUESTS.replace(REQUESTS.get() + 1);
+        let hits = TRANSACTIONS_SINCE_MISS.get();
+        TRANSACTIONS_SINCE_MISS.set(hits + request.transactions.len() as u64);
+        (hits < TRANSACTIONS_AFTER_MISS || requests.is_multiple_of(SAMPLE_INTERVAL))
             && Prefetch::is_supported()
     }
 
@@ -53,7 +56,7 @@ impl Router {
             return;
         }
         let deadline = Instant::now() + MAX_WAIT.min(timeout / 4);
-        REQUESTS_SINCE_MISS.set(0);
+        TRANSACTIONS_SINCE_MISS.set(0);
         self.disk_waits.fetch_add(1, Ordering::Relaxed);
         for _ in 0..MAX_YIELDS {
             tokio::task::yield_now().await;

@@ -12,6 +12,11 @@ use futures_util::FutureExt as _;
 use std::pin::pin;
 
 impl Router {
+    /// Returns whether a pipeline may have [attempts](Transaction::attempt).
+    pub fn supports_attempts(&self) -> bool {
+        self.host.view().cluster_version >= crate::version::POP_ATTEMPTS
+    }
+
     /// Executes a command that has a [`Command::block_timeout_ms`], and waits up to that long for data to become
     /// available. If the wait times out, the reply is [`Reply::NilArray`].
     ///

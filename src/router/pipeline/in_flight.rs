@@ -95,7 +95,7 @@ impl InFlight {
         let router = pipeline.router;
         let request = pipeline.take_request();
         let started_at = Instant::now();
-        if router.should_prefetch() {
+        if router.should_prefetch(&request) {
             Box::pin(router.prefetch(&replica, &request, pipeline.options.timeout)).await;
         }
 

@@ -94,13 +94,14 @@ impl Router {
         Ok((pipeline.only_result().await?, pipeline.lag_ms()))
     }
 
-    /// Prepares to execute `transactions`. Transactions that share a key take effect in order.
+    /// Prepares to execute `transactions`. They take effect in order.
     pub fn pipeline(
         &self,
         caller: &Caller,
         transactions: Vec<Transaction>,
         options: Options,
     ) -> Pipeline<'_> {
+        self.note_activity(&transactions);
         let gathered_bytes = self.max_reply_bytes();
         let caller = caller.clone();
         let reply_target_bytes = PortionLimits::default().reply_bytes;
@@ -120,11 +121,6 @@ impl Router {
             has_started: false,
             reservations: Vec::new(),
         }
-    }
-
-    /// Returns the group that `transaction` would be sent to now.
-    pub fn group_of(&self, transaction: &Transaction) -> Option<u32> {
-        self.with_routes(&self.host.view(), |routes, _| routes.owner(transaction.home_slot()))
     }
 
     /// Performs the leader's checks that do not depend on stored data, so that an invalid transaction is rejected
@@ -223,7 +219,7 @@ impl Pipeline<'_> {
             // Answer the leading reads on this thread, if possible.
             let mut proof = Proof::Missing;
             if is_first && starts_with_read(&self.request) {
-                if router.should_prefetch() {
+                if router.should_prefetch(&self.request) {
                     let started = Instant::now();
                     Box::pin(router.prefetch(&replica, &self.request, self.options.timeout)).await;
                     self.options.timeout = self.options.timeout.saturating_sub(started.elapsed());
@@ -248,7 +244,9 @@ impl Pipeline<'_> {
                 }
                 match result {
                     Ok(Response { results, memory: None, .. })
-                        if results.len() == count && results_are_small(&results) =>
+                        if results.len() == count
+                            && results_are_small(&results)
+                            && !request.transactions[count - 1].is_vain_attempt(&results[count - 1]) =>
                     {
                         return Some(results);
                     }
@@ -261,6 +259,12 @@ impl Pipeline<'_> {
         Box::pin(self.dispatch()).await
     }
 
+    /// Returns the [attempt](Transaction::attempt) that has found nothing and ended the pipeline, if any, with the
+    /// transactions behind it. None of them has had an effect.
+    pub fn into_held_back(self) -> Vec<Transaction> {
+        self.dispatcher.map(|dispatcher| dispatcher.held_back).unwrap_or_default()
+    }
+
     /// Returns whether all results have been returned.
     pub fn is_done(&self) -> bool {
         self.dispatcher.as_deref().map_or(self.request.transactions.is_empty(), Dispatcher::is_done)
@@ -268,7 +272,16 @@ impl Pipeline<'_> {
 
     /// Returns this node's replica if it leads its group, and nothing calls for a dispatcher so far.
     fn direct_replica(&self) -> Option<Arc<Replica<Keyspace>>> {
-        if self.dispatcher.is_some() || self.options.group.is_some() || self.options.stale {
+        if self.dispatcher.is_some() || self.options.stale {
+            return None;
+        }
+        let Router { doubts, host, .. } = self.router;
+        if let Some(group) = self.options.group
+            && (group != host.identity()?.group || !self.request.is_read_only())
+        {
+            return None;
+        }
+        if !doubts.is_empty() && doubts.concern(host.identity()?.group, &self.request.caller) {
             return None;
         }
         self.router.leading_replica()

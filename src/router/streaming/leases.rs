@@ -13,8 +13,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a lease lasts without a read.
-const LEASE_TTL: Duration = Duration::from_secs(120);
+/// How long the client of a download may accept nothing. A proxy in front of a reader of 20 kB a second has
+/// buffers of several MB, and keeps its window closed for over a minute at a time.
+pub const DOWNLOAD_TIMEOUT_MS: u32 = 300_000;
+/// How long a lease lasts without a read. It outlasts the longest pause of a download.
+const LEASE_TTL: Duration = Duration::from_millis(DOWNLOAD_TIMEOUT_MS as u64 + 30_000);
 /// Maximum number of pinned values. When it is exceeded, the oldest leases are released early.
 const MAX_LEASED_VALUES: usize = 100_000;
 

@@ -10,5 +10,6 @@ mod leases;
 mod reader;
 pub(super) mod upload;
 
+pub use leases::DOWNLOAD_TIMEOUT_MS;
 pub use reader::Reader;
 pub(super) use reader::pin_snapshot;

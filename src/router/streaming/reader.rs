@@ -23,6 +23,7 @@ pub(super) const SLICE_BYTES: usize = 32 << 10;
 /// How long a read waits for a corrupt value to be fetched from another member.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(5);
 const REPAIR_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A client need not wait this long. One that gives up sooner resumes its download with a range request.
 const REMOTE_READ_TIMEOUT: Duration = Duration::from_secs(20);
 // Otherwise a remote read would time out while its source waits for a repair.
 const _: () = assert!(REMOTE_READ_TIMEOUT.as_millis() > REPAIR_TIMEOUT.as_millis());

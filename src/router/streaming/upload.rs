@@ -17,7 +17,7 @@ use crate::kv::{
     FinishUpload, Key, MAX_VALUE_SIZE, Outcome, Reply, Set, Transaction, Ttl, UploadCommand, UploadId,
     check_value_size,
 };
-use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
+use crate::limits::{Pool, Reservation, UNCHARGED_BYTES, pools};
 use crate::router::{DEFAULT_TIMEOUT, Options, Router};
 use crate::store::record::CHUNK_SIZE;
 use crate::system::random_u64;
@@ -40,8 +40,7 @@ pub struct Put {
     pub key: Key,
     /// The content type, as in [`Set`].
     pub content_type: String,
-    /// The time to live in milliseconds.
-    pub ttl_ms: Option<u64>,
+    pub ttl: Ttl,
     /// The required state of the key.
     pub condition: Condition,
     /// The client's request ID.
@@ -83,13 +82,20 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
     async fn first_chunk(&mut self) -> Result<(Vec<u8>, Reservation)> {
         let expected =
             self.length.map_or(UNCHARGED_BYTES, |length| length.min(UNCHARGED_BYTES as u64) as usize);
-        let mut reservation = pools::REQUESTS.reserve(self.tenant, expected)?;
-        let mut chunk = Vec::with_capacity(expected);
-        self.fill(&mut chunk, UNCHARGED_BYTES).await?;
-        if !self.is_at_end().await? {
-            reservation = reserve_chunk(self.tenant).await?;
-            self.fill(&mut chunk, CHUNK_SIZE).await?;
+        let mut chunk = Vec::new();
+        // A value that is in memory already has been charged to the same pool, and would wait for itself.
+        if self.is_at_end().await? || self.unread.len() <= UNCHARGED_BYTES {
+            let reservation = reserve(&pools::REQUESTS, self.tenant, expected).await?;
+            chunk.reserve_exact(expected);
+            self.fill(&mut chunk, UNCHARGED_BYTES).await?;
+            if self.is_at_end().await? {
+                return Ok((chunk, reservation));
+            }
         }
+        let reservation = reserve(&pools::UPLOADS, self.tenant, CHUNK_SIZE).await?;
+        let expected = self.length.map_or(0, |length| length.min(CHUNK_SIZE as u64) as usize);
+        chunk.reserve_exact(expected.saturating_sub(chunk.len()));
+        self.fill(&mut chunk, CHUNK_SIZE).await?;
         Ok((chunk, reservation))
     }
 
@@ -97,7 +103,7 @@ impl<S: Stream<Item = Result<Bytes>>> ChunkReader<'_, S> {
         if self.is_at_end().await? {
             return Ok(None);
         }
-        let reservation = reserve_chunk(self.tenant).await?;
+        let reservation = reserve(&pools::UPLOADS, self.tenant, CHUNK_SIZE).await?;
         let mut chunk = Vec::with_capacity(CHUNK_SIZE);
         self.fill(&mut chunk, CHUNK_SIZE).await?;
         Ok(Some((chunk, reservation)))
@@ -129,10 +135,9 @@ impl Router {
             // Boxed because it would make the future of every small write much larger.
             return Box::pin(self.upload_chunks(caller, put, (chunk, reservation), reader, options)).await;
         }
-        let Put { key, content_type, ttl_ms, condition, id } = put;
+        let Put { key, content_type, ttl, condition, id } = put;
         let size = chunk.len() as u64;
-        let set =
-            Set { ttl: Ttl::from_millis(ttl_ms), condition, content_type, ..Set::new(key, chunk.into()) };
+        let set = Set { ttl, condition, content_type, ..Set::new(key, chunk.into()) };
         let outcome = self.execute(caller, Transaction::single(set).with_id(id), options).await?;
         Ok((outcome.into_reply(), size))
     }
@@ -215,7 +220,7 @@ impl Router {
     async fn store_chunks<S: Stream<Item = Result<Bytes>>>(
         &self,
         caller: &Caller,
-        Put { key, content_type, ttl_ms, condition, id }: Put,
+        Put { key, content_type, ttl, condition, id }: Put,
         upload: UploadId,
         first: (Vec<u8>, Reservation),
         reader: ChunkReader<'_, S>,
@@ -245,7 +250,6 @@ impl Router {
 
         // One last transaction checks the condition and makes the value visible.
         let checksum = Some(checksum.finalize());
-        let ttl = Ttl::from_millis(ttl_ms);
         let finish = FinishUpload { key, upload, size, checksum, content_type, ttl, condition };
         let transaction = Transaction::single(UploadCommand::Finish(finish)).with_id(id);
         Ok((self.execute(caller, transaction, options).await?.into_reply(), size))
@@ -274,9 +278,9 @@ impl Router {
     }
 }
 
-/// Waits for the memory of one chunk.
-async fn reserve_chunk(tenant: Tenant) -> Result<Reservation> {
+/// Waits for `bytes` of memory.
+async fn reserve(pool: &'static Pool, tenant: Tenant, bytes: usize) -> Result<Reservation> {
     const TIMEOUT: Duration = Duration::from_secs(10);
-    let reserved = clock::timeout(TIMEOUT, pools::UPLOADS.acquire(tenant, CHUNK_SIZE)).await;
-    reserved.map_err(|_| pools::UPLOADS.exhausted(CHUNK_SIZE))
+    let reserved = clock::timeout(TIMEOUT, pool.acquire(tenant, bytes)).await;
+    reserved.map_err(|_| pool.exhausted(bytes))
 }

@@ -16,8 +16,10 @@ use actix_web::dev::Payload;
 use actix_web::error::PayloadError;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, Stream, StreamExt as _, stream};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -78,11 +80,6 @@ impl<'a> BodyReader<'a> {
     }
 
     async fn wait(&mut self) -> Result<Option<Result<Bytes, PayloadError>>> {
-        if let Some(read_ahead) = self.read_ahead
-            && self.length.is_none()
-        {
-            read_ahead.allow_more_body();
-        }
         let received = self.received;
         let elapsed = self.started.elapsed();
         let timed_out = || {
@@ -98,8 +95,16 @@ impl<'a> BodyReader<'a> {
             let _ = stopping.wait_for(|stopping| *stopping).await;
             sleep(SHUTDOWN_GRACE).await;
         };
+        // A slice of a chunked body may hold nothing but framing, so it can take several.
+        let slice = poll_fn(|context| {
+            let slice = self.payload.poll_next_unpin(context);
+            if let (Poll::Pending, Some(read_ahead), None) = (&slice, self.read_ahead, self.length) {
+                read_ahead.allow_more_body();
+            }
+            slice
+        });
         tokio::select! {
-            slice = self.payload.next() => Ok(slice),
+            slice = slice => Ok(slice),
             () = sleep(STALL_TIMEOUT) => Err(timed_out()),
             () = shutdown => {
                 Err(Error::new(ErrorCode::Closed, "this node is stopping; the request body was not read"))
@@ -155,6 +160,10 @@ pub async fn read(call: &mut Call<'_>, limit: usize) -> Result<(Vec<u8>, BodyMem
     while let Some(slice) = reader.next().await? {
         check_length(reader.received)?;
         memory.grow(slice.len())?;
+        // Growing copies the body, but a client must not get memory by merely announcing a length.
+        if length <= 16 * reader.received {
+            bytes.reserve_exact((length as usize).saturating_sub(bytes.len()));
+        }
         bytes.extend_from_slice(&slice);
     }
     Ok((bytes, memory))

@@ -1,6 +1,7 @@
 //! An authenticated request, and accessors for the parts that several endpoints share.
 
-use super::params::{Namespace, Query, bad_request, number, write_condition};
+use super::conditions::write_condition;
+use super::params::{Namespace, Query, bad_request, number};
 use crate::access::{Caller, Numbering};
 use crate::api::{Condition, NUMBERS_HEADER};
 use crate::encoding::percent;

@@ -21,7 +21,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_COMMAND_BYTES: usize = 1 << 20;
-/// A reply is truncated at this size. Each of its elements counts as its length plus the overhead.
+/// The reply of a command that only reads is truncated at this size. Each of its elements counts as its
+/// length plus the overhead.
 const MAX_REPLY_BYTES: usize = 5 << 18;
 /// JSON takes up to this many bytes for each byte of a reply.
 const JSON_EXPANSION: usize = 6;
@@ -33,9 +34,9 @@ const MAX_SLOW_REQUESTS: usize = 1000;
 const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Executes a Redis command for a client, in a database. The listener supplies this, because only the Redis
-/// adapter knows the commands.
+/// adapter knows the commands. Returns the reply, and whether the command may write.
 pub type CommandRunner =
-    fn((&Arc<Node>, &Arc<OpenConnection>, &Caller), u8, Vec<Bytes>) -> LocalBoxFuture<'static, Reply>;
+    fn((&Arc<Node>, &Arc<OpenConnection>, &Caller), u8, Vec<Bytes>) -> LocalBoxFuture<'static, (Reply, bool)>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -62,13 +63,17 @@ pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpRespo
     }
     reservation.grow(body.len() + 2 * args.len() * size_of::<Bytes>())?;
     let arguments = args.into_iter().map(|argument| argument.0.into()).collect();
-    let reply = run((call.node, call.connection(), call.caller), call.database.0, arguments).await;
-
-    // The command may have written, so a lack of memory must not fail it. Its reply is cut short instead.
-    let size = reply.size().min(MAX_REPLY_BYTES);
-    let mut room = MAX_REPLY_BYTES;
     let mut memory = pools::REPLIES.empty(call.caller.tenant());
-    if size > UNCHARGED_REPLY_BYTES && memory.grow(JSON_EXPANSION * size).is_err() {
+    memory.grow(UNCHARGED_BYTES)?;
+    let (reply, may_write) =
+        run((call.node, call.connection(), call.caller), call.database.0, arguments).await;
+
+    // What a write returns may exist nowhere else, so only the reply to a read is cut short.
+    let mut room = if may_write { usize::MAX } else { MAX_REPLY_BYTES };
+    let bytes = JSON_EXPANSION * reply.size().min(room);
+    if may_write {
+        memory.set_unchecked(bytes);
+    } else if bytes > UNCHARGED_BYTES && memory.resize(bytes).is_err() {
         room = UNCHARGED_REPLY_BYTES;
     }
     let json = blocking(move || Ok(json!({ "reply": to_json(reply, &mut room) }).to_string())).await?;

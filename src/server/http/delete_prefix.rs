@@ -17,8 +17,9 @@ const MAX_LIMIT: usize = 10_000;
 pub async fn execute(mut call: Call<'_>) -> Result<HttpResponse> {
     // An unset shell variable must not delete all keys.
     let Some(prefix) = call.query.bytes("prefix").filter(|prefix| !prefix.is_empty()) else {
-        return Err(bad_request("the prefix is missing or empty; nothing was deleted")
-            .hint("use DELETE /kv?prefix=PREFIX, or `catstore clear --all` to delete all keys"));
+        return Err(bad_request("the prefix is missing or empty; nothing was deleted").hint(
+            "use DELETE /kv?prefix=PREFIX, or POST /flush with the same `db` to delete all of its keys",
+        ));
     };
     if call.unconditional_request_id("delete the keys one by one instead")?.is_some() {
         return Err(bad_request("Catstore-Request-Id is not supported when deleting by prefix")

@@ -563,6 +563,7 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
     use proptest::prelude::*;
 
     #[test]
@@ -601,11 +602,53 @@ mod tests {
         }
     }
 
+    /// Returns the path of a request to `endpoint` that has `rest` in the place of its variable parts.
+    fn path_to(endpoint: &Endpoint, rest: &str) -> String {
+        endpoint.path.to_owned() + if endpoint.template.contains('{') { rest } else { "" }
+    }
+
     proptest! {
         #[test]
-        fn arbitrary_requests_never_panic(method in "[A-Z]{0,8}", path: String, query: Option<String>) {
-            if let Ok((endpoint, _)) = find(&method, &path) {
-                let _ = endpoint.query(query.as_deref());
+        fn a_changed_path_reaches_only_an_endpoint_that_spells_it(
+            endpoint in 0..ENDPOINTS.len(),
+            rest in "[0-9]{1,2}",
+            edit in proptest::option::of((any::<prop::sample::Index>(), "[a-z/%.]?")),
+        ) {
+            let endpoint = &ENDPOINTS[endpoint];
+            let method = endpoint.methods.split(' ').next().unwrap();
+            let mut path = path_to(endpoint, &rest);
+            if let (Some((at, text)), false) = (&edit, path.is_empty()) {
+                let at = at.index(path.len());
+                path.replace_range(at..=at, text);
+            }
+            match find(method, &path) {
+                Ok((found, _)) if found.operation == Op::OtherMethod => {
+                    prop_assert!(edit.is_some() && !allowed_methods(&path).contains(method));
+                }
+                Ok((found, rest)) => {
+                    prop_assert!(found.methods.contains(method));
+                    let spelled = path_to(found, rest);
+                    prop_assert_eq!(spelled.trim_end_matches('/'), path.trim_end_matches('/'));
+                    prop_assert!(edit.is_some() || found.role == endpoint.role && found.access == endpoint.access);
+                }
+                Err(error) => prop_assert!(edit.is_some() && error.code() == ErrorCode::NotFound),
+            }
+        }
+
+        #[test]
+        fn a_query_keeps_its_values_unless_it_is_spoiled(
+            values in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..6), LIST.len()),
+            extra in prop::sample::select(&["", "&", "&prefix=a", "&limit", "&Prefix=a", "&ttl=1", "%", "%G0"][..]),
+        ) {
+            let encode = |value: &[u8]| percent_encode(value, NON_ALPHANUMERIC).to_string();
+            let pairs = LIST.iter().zip(&values).map(|(name, value)| format!("{name}={}", encode(value)));
+            let raw = Vec::from_iter(pairs).join("&").replace("%20", "+") + extra;
+            match find("GET", "/kv").unwrap().0.query(Some(&raw)) {
+                Ok(mut query) => {
+                    prop_assert!(matches!(extra, "" | "&"));
+                    prop_assert_eq!(Vec::from_iter(LIST.iter().filter_map(|name| query.bytes(name))), values);
+                }
+                Err(error) => prop_assert!(!matches!(extra, "" | "&") && error.code() == ErrorCode::BadRequest),
             }
         }
     }

@@ -6,7 +6,8 @@ use super::endpoint::{self, Access, Endpoint, Operation};
 use super::guard::{Guard, check_browser, foreign_read, is_from_program, may_be_foreign_read, refuse_read};
 use super::observed::{Observed, cause_of};
 use super::{
-    admin, batch, databases, delete_prefix, error, openapi, respond, shorthand, usage, values, watch,
+    admin, batch, conditions, databases, delete_prefix, error, openapi, respond, shorthand, usage, values,
+    watch,
 };
 use crate::access::{Caller, Role};
 use crate::activity::Execution;
@@ -23,8 +24,7 @@ use crate::server::socket::{ReadAhead, Socket};
 use crate::telemetry::latency::micros;
 use actix_web::dev::{Extensions, Payload, ServiceRequest, ServiceResponse};
 use actix_web::http::header::{
-    ACCEPT, ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE,
-    WWW_AUTHENTICATE,
+    ACCEPT, ALLOW, AUTHORIZATION, HOST, HeaderName, HeaderValue, WWW_AUTHENTICATE,
 };
 use actix_web::http::{ConnectionType, Method, StatusCode};
 use actix_web::{HttpRequest, HttpResponse};
@@ -43,14 +43,9 @@ const CONSOLE: HeaderName = HeaderName::from_static("catstore-console");
 
 /// After a request that takes longer than this, the task yields to the other connections on its thread.
 const YIELD_AFTER: Duration = Duration::from_micros(100);
-/// Maximum number of requests on a connection that has no client permit. Such a connection is closed after its first
-/// response, but the client may already have pipelined more requests.
-const MAX_REQUESTS_WITHOUT_PERMIT: u32 = 16;
 /// Paths that monitoring and `catstore status` need. They are answered even if all client permits are taken.
 const MONITORING_PATHS: [&str; 8] =
     ["/top", "/slowlog", "/clients", "/health", "/metrics", "/cluster", "/master", "/worker"];
-/// Maximum length of a conditional or range header.
-const MAX_CONDITION_BYTES: usize = 8 << 10;
 
 /// The state that all HTTP connections of a node share.
 pub struct Handler {
@@ -92,13 +87,10 @@ impl Handler {
         let connection: &Arc<OpenConnection> = request.conn_data().expect("set by on_connect");
         let read_ahead: &Arc<ReadAhead> = request.conn_data().expect("set by on_connect");
 
-        // Drop a connection that keeps sending requests without being admitted.
-        if !connection.is_admitted()
-            && connection.count_request_without_permit() > MAX_REQUESTS_WITHOUT_PERMIT
-        {
-            connection.abort();
-            // The connection's task drops this future.
-            return std::future::pending().await;
+        // A client may repeat what it has sent after `Connection: close`, and does not read this response.
+        if read_ahead.is_closing() {
+            let response = HttpResponse::ServiceUnavailable().force_close().finish();
+            return Ok(ServiceResponse::new(request, response));
         }
         self.guard.allow_advertised(node.address());
         connection.set_busy(true);
@@ -165,7 +157,9 @@ impl Handler {
         // Decide whether the connection stays open.
         let has_permit = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
         // After an upgrade offer, actix parses no further requests on the connection.
-        if !has_permit || node.is_stopping() || node.is_cut_off() || request.head().upgrade() {
+        let is_last = request.head().upgrade() || request.head().connection_type() == ConnectionType::Close;
+        if is_last || !has_permit || node.is_stopping() || node.is_cut_off() {
+            read_ahead.close();
             response.head_mut().set_connection_type(ConnectionType::Close);
         }
 
@@ -214,7 +208,7 @@ impl Handler {
         // Find the endpoint, and check the request against it.
         let (endpoint, rest) = endpoint::find(method.as_str(), uri.path())?;
         caller.check_role(endpoint.role)?;
-        check_condition_lengths(request)?;
+        conditions::check(headers, endpoint)?;
 
         // Until a restore has finished, only its own requests may touch keys.
         if let (Err(error), Access::Read | Access::Write) = (self.node.check_opened(), endpoint.access)
@@ -349,16 +343,6 @@ fn accepts_html(request: &HttpRequest) -> bool {
 /// Returns the authority of an absolute request target, or else the `Host`.
 fn host(request: &HttpRequest) -> Option<&[u8]> {
     request.uri().authority().map(|host| host.as_str().as_bytes()).or_else(|| header(request, HOST))
-}
-
-fn check_condition_lengths(request: &HttpRequest) -> Result<()> {
-    for name in [IF_MATCH, IF_NONE_MATCH, IF_RANGE, RANGE] {
-        if request.headers().get(&name).is_some_and(|value| value.len() > MAX_CONDITION_BYTES) {
-            let detail = format!("the header {name} is longer than {MAX_CONDITION_BYTES} bytes");
-            return Err(Error::new(ErrorCode::RequestTooLarge, detail).hint("send fewer tags or ranges"));
-        }
-    }
-    Ok(())
 }
 
 /// Responds to `OPTIONS`, and to a method that the path does not support.

@@ -13,6 +13,7 @@ mod batch;
 mod body;
 mod call;
 mod collections;
+mod conditions;
 mod console;
 mod databases;
 mod delete_prefix;

@@ -1,8 +1,8 @@
 //! Strict parsers for paths, query strings and headers. Malformed input is rejected, never guessed at.
 
 use crate::access::{Caller, Numbering};
+use crate::api::check_database_name;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
-use crate::api::{Condition, check_database_name};
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -24,7 +24,7 @@ pub fn bad_request(detail: impl Into<String>) -> Error {
 }
 
 /// Truncates and escapes `text` for use in an error message.
-fn excerpt(text: &[u8]) -> String {
+pub fn excerpt(text: &[u8]) -> String {
     String::from_utf8_lossy(&text[..text.len().min(60)]).escape_debug().to_string()
 }
 
@@ -78,41 +78,6 @@ pub fn parse_ttl(text: &str) -> Result<u64> {
     })
 }
 
-/// Parses the `If-Match` and `If-None-Match` headers of a write (RFC 9110, section 13.1). A command has a single
-/// condition, so only one strong tag or `*` is accepted.
-pub fn write_condition(if_match: Option<&[u8]>, if_none_match: Option<&[u8]>) -> Result<Condition> {
-    match (if_match.map(<[u8]>::trim_ascii), if_none_match.map(<[u8]>::trim_ascii)) {
-        (None, None) => Ok(Condition::Any),
-        (Some(b"*"), None) => Ok(Condition::Exists),
-        (None, Some(b"*")) => Ok(Condition::Absent),
-        (Some(tag), None) => parse_etag(tag).map(Condition::Version).ok_or_else(|| {
-            bad_request(format!("invalid If-Match header: {}", excerpt(tag)))
-                .hint("send one quoted version, as in If-Match: \"7\", or *")
-        }),
-        (None, Some(tag)) => Err(bad_request(format!("invalid If-None-Match header: {}", excerpt(tag)))
-            .hint("writes support only If-None-Match: * (the key must not exist)")),
-        (Some(_), Some(_)) => {
-            Err(bad_request("If-Match and If-None-Match cannot be combined").hint("send only one of them"))
-        }
-    }
-}
-
-/// Returns `true` if a read's conditional header matches version `current` or is `*`. Lists and weak tags are
-/// accepted because caches send them.
-pub fn etag_matches(header: &[u8], current: u64) -> bool {
-    header.split(|byte| *byte == b',').map(<[u8]>::trim_ascii).any(|tag| {
-        let tag = tag.strip_prefix(b"W/").unwrap_or(tag);
-        tag == b"*" || parse_etag(tag) == Some(current)
-    })
-}
-
-/// Parses the version in an entity tag such as `"7"`.
-fn parse_etag(tag: &[u8]) -> Option<u64> {
-    let digits = tag.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
-    let digits = Some(digits).filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
-    std::str::from_utf8(digits).ok()?.parse().ok()
-}
-
 /// The Redis database that the keys of a request and of its response are relative to (`?db=N`). In database 0, they are
 /// in their stored form.
 #[derive(Debug, Clone, Copy, Default)]
@@ -134,7 +99,7 @@ impl Namespace {
     }
 }
 
-/// The query parameters of a request. Unlike in a form, `+` is not a space, because the values include keys.
+/// The query parameters of a request. As in a form, `+` is a space.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 
@@ -151,7 +116,7 @@ impl Query {
             } else if pairs.iter().any(|(known, _)| known == name) {
                 "is given more than once"
             } else {
-                pairs.push((name.to_owned(), percent::decode(value.as_bytes())?));
+                pairs.push((name.to_owned(), percent::decode(value.replace('+', " ").as_bytes())?));
                 continue;
             };
             let error = bad_request(format!("the parameter `{}` {problem}", excerpt(name.as_bytes())));
@@ -231,7 +196,6 @@ pub fn number<T: std::str::FromStr>(text: &str) -> Result<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
     #[test]
     fn content_types_are_valid_header_values() {
@@ -266,35 +230,6 @@ mod tests {
     }
 
     #[test]
-    fn conditional_headers_are_parsed_for_writes_and_reads() {
-        assert_eq!(write_condition(None, None).unwrap(), Condition::Any);
-        assert_eq!(write_condition(Some(b"\"7\""), None).unwrap(), Condition::Version(7));
-        assert_eq!(write_condition(Some(b" * "), None).unwrap(), Condition::Exists);
-        assert_eq!(write_condition(None, Some(b"*")).unwrap(), Condition::Absent);
-        let table = [
-            &b"7"[..],
-            b"W/\"7\"",
-            b"\"7\", \"8\"",
-            b"\"\"",
-            b"\"+7\"",
-            b"\"99999999999999999999\"",
-            b"\"",
-            b"",
-        ];
-        for bad in table {
-            assert_eq!(
-                write_condition(Some(bad), None).unwrap_err().code(),
-                ErrorCode::BadRequest,
-                "{bad:?}"
-            );
-        }
-        assert!(write_condition(None, Some(b"\"7\"")).is_err());
-        assert!(write_condition(Some(b"*"), Some(b"*")).is_err());
-        assert!(etag_matches(b"\"7\"", 7) && etag_matches(b"\"6\", W/\"7\"", 7) && etag_matches(b"*", 7));
-        assert!(!etag_matches(b"\"6\"", 7) && !etag_matches(b"7", 7) && !etag_matches(b"", 7));
-    }
-
-    #[test]
     fn parameters_are_strict() {
         let mut query = Query::parse(Some("prefix=a%2Fb&limit=5&"), &["prefix", "limit"]).unwrap();
         assert_eq!(query.bytes("prefix").unwrap(), b"a/b");
@@ -309,13 +244,5 @@ mod tests {
         }
         let mut query = Query::parse(Some("values=maybe"), &["values"]).unwrap();
         assert!(query.choice("values", ["false", "true"]).is_err());
-    }
-
-    proptest! {
-        #[test]
-        fn arbitrary_input_never_panics(bytes: Vec<u8>, text: String, other: Option<Vec<u8>>, current: u64) {
-            let _ = (Query::parse(Some(&text), &["prefix", "after"]), parse_ttl(&text));
-            let _ = (write_condition(Some(&bytes), other.as_deref()), etag_matches(&bytes, current));
-        }
     }
 }

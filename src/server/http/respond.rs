@@ -1,7 +1,7 @@
 //! Builds responses: text, JSON and stored values, with their headers and their memory accounting.
 
-use super::error;
-use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, etag_matches};
+use super::params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE};
+use super::{conditions, error};
 use crate::error::{Error, ErrorCode};
 use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::store::record::{CHUNK_SIZE, Meta};
@@ -9,8 +9,8 @@ use actix_web::HttpResponse;
 use actix_web::body::{BodySize, BoxBody, MessageBody, SizedStream};
 use actix_web::http::header::{
     CACHE_CONTROL, CONTENT_ENCODING, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE,
-    CROSS_ORIGIN_RESOURCE_POLICY, ETAG, HeaderMap, HeaderName, HeaderValue, HttpDate, IF_MATCH,
-    IF_NONE_MATCH, IF_RANGE, LAST_MODIFIED, RANGE, X_CONTENT_TYPE_OPTIONS,
+    CROSS_ORIGIN_RESOURCE_POLICY, ETAG, HeaderMap, HeaderName, HeaderValue, HttpDate, LAST_MODIFIED, RANGE,
+    X_CONTENT_TYPE_OPTIONS,
 };
 use actix_web::http::{Method, StatusCode};
 use bytes::Bytes;
@@ -93,12 +93,12 @@ pub fn set_lag(response: &mut HttpResponse, milliseconds: Option<u64>) {
 pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse, Option<Range<u64>>) {
     let version = meta.version;
     let size = meta.size;
-    let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), version));
-    if matches_version(IF_MATCH) == Some(false) {
+    let failed = conditions::evaluate(headers, meta);
+    if failed == Some(StatusCode::PRECONDITION_FAILED) {
         return (version_mismatch(version), None);
     }
-    let (mut response, body) = if matches_version(IF_NONE_MATCH) == Some(true) {
-        (HttpResponse::new(StatusCode::NOT_MODIFIED), None)
+    let (mut response, body) = if let Some(status) = failed {
+        (HttpResponse::new(status), None)
     } else if method == Method::HEAD {
         // Only the length is sent.
         let body = SizedStream::new(size, stream::empty::<Result<Bytes, Infallible>>());
@@ -139,11 +139,10 @@ pub fn value(meta: &Meta, method: &Method, headers: &HeaderMap) -> (HttpResponse
 /// Evaluates the conditional headers of a collection read, and returns `page` if the conditions are met. Ranges are
 /// ignored.
 pub fn collection(meta: &Meta, page: Bytes, headers: &HeaderMap) -> HttpResponse {
-    let matches_version = |name| headers.get(name).map(|tags| etag_matches(tags.as_bytes(), meta.version));
-    let mut response = match (matches_version(IF_MATCH), matches_version(IF_NONE_MATCH)) {
-        (Some(false), _) => return version_mismatch(meta.version),
-        (_, Some(true)) => HttpResponse::new(StatusCode::NOT_MODIFIED),
-        _ => HttpResponse::Ok().content_type("application/json").body(page),
+    let mut response = match conditions::evaluate(headers, meta) {
+        Some(StatusCode::PRECONDITION_FAILED) => return version_mismatch(meta.version),
+        Some(status) => HttpResponse::new(status),
+        None => HttpResponse::Ok().content_type("application/json").body(page),
     };
     describe_key(&mut response, meta);
     response.headers_mut().insert(LENGTH, meta.collection.map_or(0, |rows| rows.length).into());
@@ -170,10 +169,7 @@ fn describe_key(response: &mut HttpResponse, meta: &Meta) {
 /// ranges.
 fn requested_range(headers: &HeaderMap, meta: &Meta) -> Option<Range<u64>> {
     let (first, last) = range_header(headers)?;
-    if let Some(validator) = headers.get(IF_RANGE)
-        && *validator != format!("\"{}\"", meta.version)
-        && *validator != last_modified(meta)
-    {
+    if !conditions::allows_range(headers, meta.version) {
         return None;
     }
     let range = match (first, last) {
@@ -334,7 +330,7 @@ mod tests {
             (("if-none-match", "\"7\""), (304, None)),
             (("if-match", "\"8\""), (412, None)),
             (("if-range", "\"7\""), (206, Some(0..2))),
-            (("if-range", DATE), (206, Some(0..2))),
+            (("if-range", DATE), (200, Some(0..10))),
             (("if-range", "\"8\""), (200, Some(0..10))),
             (("if-range", "W/\"7\""), (200, Some(0..10))),
         ] {

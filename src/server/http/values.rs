@@ -218,6 +218,7 @@ async fn put_chunk(mut call: Call<'_>, key: Key, upload: UploadId) -> Result<Htt
 }
 
 async fn upload_step(call: &Call<'_>, command: UploadCommand) -> Result<HttpResponse> {
+    call.unconditional_request_id("send the condition with the POST that completes the upload")?;
     call.node.router.upload_step(call.caller, command, call.options()?).await?;
     Ok(HttpResponse::NoContent().finish())
 }
@@ -230,8 +231,7 @@ pub async fn finish_upload(mut call: Call<'_>) -> Result<Option<HttpResponse>> {
     let checksum = call.query.text("checksum")?.map(|text| u32::from_str_radix(&text, 16)).transpose();
     let checksum = checksum.map_err(|_| bad_request("`checksum` must be a CRC-32 in hexadecimal"))?;
     let content_type = content_type(&call)?;
-    let Put { key, content_type, ttl_ms, condition, id } = put_arguments(&mut call, key, content_type)?;
-    let ttl = Ttl::from_millis(ttl_ms);
+    let Put { key, content_type, ttl, condition, id } = put_arguments(&mut call, key, content_type)?;
     let finish = FinishUpload { key: key.clone(), upload, size, checksum, content_type, ttl, condition };
     stored(&key, &execute(&call, UploadCommand::Finish(finish), id).await?, empty_success).map(Some)
 }
@@ -309,8 +309,8 @@ fn upload_id(call: &mut Call<'_>, key: &Key) -> Result<Option<UploadId>> {
 /// Collects the condition, the request ID and the TTL of a request that stores a value.
 pub fn put_arguments(call: &mut Call<'_>, key: Key, content_type: String) -> Result<Put> {
     let (condition, id) = call.write_headers()?;
-    let ttl_ms = call.query.text("ttl")?.as_deref().map(parse_ttl).transpose()?;
-    Ok(Put { key, content_type, ttl_ms, condition, id })
+    let ttl = Ttl::from_millis(call.query.text("ttl")?.as_deref().map(parse_ttl).transpose()?);
+    Ok(Put { key, content_type, ttl, condition, id })
 }
 
 /// Returns the request's content type in its stored form, which is empty if the request has none. The content

@@ -10,7 +10,7 @@ use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::{AdminRequest, AdminResponse, Node, spawn_thread};
 use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::transfer::backup::{self, Snapshots};
-use crate::transfer::rdb::{RdbFile, SPOOL_MEMORY_BYTES};
+use crate::transfer::rdb::{LibraryChoice, RdbFile, SPOOL_MEMORY_BYTES};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
@@ -70,14 +70,11 @@ fn write_file(
         runtime.map_err(|error| Error::new(ErrorCode::Io, "cannot start the export").cause(error))?;
     let leaders = Leaders { node, runtime, sender, caller, memory: Cell::new(None) };
     let slots = caller.databases().slots();
-    let warn = |line: &str| log::info!("{line}");
-    let format = RdbFile::new(
-        Dialect::Redis,
-        caller.numbering(),
-        LibraryOwner::of(caller),
-        DataSpool::new(node),
-        warn,
-    );
+    let libraries = match LibraryOwner::of(caller) {
+        LibraryOwner::Cluster if !only_functions => LibraryChoice::All,
+        owner => LibraryChoice::Only(owner),
+    };
+    let format = RdbFile::new((Dialect::Redis, None), caller.numbering(), libraries, DataSpool::new(node));
     let mut out = BufWriter::with_capacity(PIECE_BYTES, PieceWriter(sender));
     let written = backup::stream(&leaders, &slots, !only_functions, format, &mut out);
     // Dropping it would flush it, and an error can be reported only before the first piece.

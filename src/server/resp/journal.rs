@@ -70,6 +70,11 @@ impl Journal {
         self.lines.len()
     }
 
+    /// Returns the name of the first command that has not been recorded.
+    pub fn next_name(&self) -> &'static str {
+        self.lines.first().map_or(self.last_name, |line| line.call.spec.name)
+    }
+
     /// Records the next `execution.count` commands.
     pub fn record(&mut self, session: &Session, execution: Execution<'_>, failures: &Failures) {
         let activity = &session.node.activity;
@@ -83,6 +88,13 @@ impl Journal {
         let is_repeated = |left: &Line, right: &Line| {
             std::ptr::eq(left.call.spec, right.call.spec) && !left.call.spec.has_subcommands
         };
+
+        if execution.cost.work.has_script_flush {
+            let database = lines.last().map_or(session.database, |line| line.call.database);
+            let label = session.node.view().database_label(database);
+            session
+                .audit(format_args!("FLUSHDB or FLUSHALL in a script that was called in database {label}"));
+        }
 
         // Count the calls, one run of the same command at a time.
         let mut statistics = activity.statistics.lock();

@@ -10,7 +10,6 @@
 //!
 //! Replies are sent in the order of the requests. `docs/redis.md` describes the protocol for users.
 
-mod blocked;
 mod clients;
 mod commands;
 mod connection;

@@ -7,8 +7,10 @@ use crate::limits::MAX_INLINE_ARGUMENTS;
 use bytes::{Buf, Bytes, BytesMut};
 use std::ops::Range;
 
-/// Maximum size of a request in bytes, as in Redis. The memory for requests is usually exhausted first.
-const MAX_REQUEST_BYTES: usize = 512 << 20;
+/// Maximum size of an argument in bytes, as in Redis.
+const MAX_ARGUMENT_BYTES: usize = 512 << 20;
+/// Maximum size of a request in bytes. It has room for the largest value, with its key and options.
+pub const MAX_REQUEST_BYTES: usize = MAX_ARGUMENT_BYTES + (64 << 10);
 /// Maximum number of arguments in a request.
 const MAX_ARGUMENTS: i64 = 1 << 22;
 /// After a request of more than this many bytes, the buffers are reallocated so that an idle connection does not
@@ -64,7 +66,7 @@ impl Parser {
     /// The reply to a protocol error. The connection must then be closed.
     pub fn next(&mut self, anonymous: bool, arguments: &mut Arguments) -> Result<bool, CommandError> {
         let (max_arguments, max_length) =
-            if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_REQUEST_BYTES as i64) };
+            if anonymous { ANONYMOUS_LIMITS } else { (MAX_ARGUMENTS, MAX_ARGUMENT_BYTES as i64) };
         loop {
             if self.missing == 0 {
                 match self.buffer.first() {

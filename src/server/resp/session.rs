@@ -1,10 +1,8 @@
 //! The state of a client that commands can read and change.
 
 use super::Port;
-use super::blocked::{self, Unblock, Wait};
 use super::errors::{NO_AUTH, from_error};
 use crate::access::{Caller, Numbering, Role, Tenant};
-use crate::clock;
 use crate::clock::wall_clock_ms;
 use crate::encoding::codec::Blob;
 use crate::kv::types::args::{Args, missing_database};
@@ -16,9 +14,6 @@ use crate::server::auth::describe_client;
 use bytes::Bytes;
 use std::io;
 use std::sync::Arc;
-
-/// The name of a client without a token.
-pub(super) const DEFAULT_USER: &str = "default";
 
 /// Which replies the client wants (`CLIENT REPLY`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,8 +106,6 @@ pub(super) struct Session {
     pub overrides_caching: bool,
     /// Whether to close the connection once the pending replies have been sent.
     pub closing: bool,
-    /// The waits of other clients that the current command has interrupted. Its reply follows their end.
-    pub interrupted: Vec<Wait>,
 }
 
 impl Session {
@@ -138,7 +131,6 @@ impl Session {
             tracking: None,
             overrides_caching: false,
             closing: false,
-            interrupted: Vec::new(),
         }
     }
 
@@ -255,21 +247,5 @@ impl Session {
     /// Returns the authenticated caller, or a `NOAUTH` error if the client has not authenticated.
     pub(super) fn caller(&self) -> Result<&Caller, CommandError> {
         self.caller.as_ref().ok_or(NO_AUTH)
-    }
-
-    /// Interrupts the blocking command of another client. Returns `false` if there is none, or that is not allowed.
-    pub(super) fn unblock(&mut self, client: i64, how: Unblock) -> bool {
-        let wait = self.caller.as_ref().and_then(|caller| blocked::unblock(caller, client, how));
-        wait.map(|wait| self.interrupted.push(wait)).is_some()
-    }
-
-    /// Waits until the clients that were unblocked can no longer take an element.
-    pub(super) async fn await_interrupted(&mut self) {
-        if !self.interrupted.is_empty() {
-            let waits = std::mem::take(&mut self.interrupted).into_iter().map(Wait::ended);
-            let _ =
-                clock::timeout(self.node.options().command_timeout, futures_util::future::join_all(waits))
-                    .await;
-        }
     }
 }

@@ -159,9 +159,12 @@ impl TransactionState {
         spec: &'static Spec,
         arguments: &[Bytes],
     ) -> Result<(), CommandError> {
-        // As in Redis, a forbidden key is reported now, and an invalid argument only by `EXEC`.
+        // As in Redis, a wrong subcommand or a forbidden key is reported now, and an invalid argument only by `EXEC`.
         let caller = session.caller()?;
         let args = || session.args(arguments).in_database(self.call(session, spec).database);
+        if commands::find(&arguments[0]).is_some_and(|command| command.has_subcommands) {
+            commands::check_subcommand(&args())?;
+        }
         if let Handler::Data(parse) = spec.handler
             && !caller.has_all_databases()
         {

@@ -6,7 +6,7 @@
 //! TCP user timeout.
 
 use super::encoder::{Encoder, Step, write_line, write_number, write_simple};
-use super::parser::Parser;
+use super::parser::{MAX_REQUEST_BYTES, Parser};
 use crate::access::{Caller, Role, Tenant};
 use crate::clock::{Instant, timeout, timeout_at};
 use crate::kv::{ChunkedValue, Reply, StreamedReply};
@@ -14,12 +14,13 @@ use crate::limits::{Reservation, UNCHARGED_BYTES, pools};
 use crate::node::Node;
 use crate::router::Download;
 use crate::server::socket::Socket;
+use crate::system::scale_to_memory;
 use bytes::{BufMut as _, BytesMut};
 use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
@@ -33,8 +34,11 @@ const LONG_PIPELINE_BYTES: usize = 1 << 20;
 const MAX_UNSENT_BYTES: usize = 16 << 20;
 /// How much input is buffered while a pipeline commits. It is the size of the next one.
 const READ_AHEAD_BYTES: usize = 1 << 20;
-/// How long a request may wait for memory, and how often it checks for some.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an incomplete request may make no progress.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a request waits for memory without [`OVERDRAFT_PROGRESS`], and how often it checks for some. It outlasts a
+/// request that has stalled in its turn.
+const MEMORY_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_add(Duration::from_secs(5));
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The minimum free capacity for a read between requests.
 const IDLE_READ_BYTES: usize = 1024;
@@ -42,6 +46,9 @@ const IDLE_READ_BYTES: usize = 1024;
 const OVER_BUDGET_WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long a client has to read its last replies.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Counts the turns that requests have had to overdraw their memory, and each MiB that arrives during one.
+static OVERDRAFT_PROGRESS: AtomicU64 = AtomicU64::new(0);
 
 /// A client's socket with its buffers.
 pub(super) struct Transport {
@@ -133,7 +140,11 @@ impl Transport {
             self.overdraft = None;
             return true;
         }
-        self.overdraft.is_some() && bytes <= pools::REQUESTS.limit()
+        if self.overdraft.is_some() {
+            // The overdraft covers all of the request, so a slow one does not keep the pool from others.
+            memory.set_unchecked(0);
+        }
+        self.overdraft.is_some() && bytes <= scale_to_memory(MAX_REQUEST_BYTES + READ_AHEAD_BYTES)
     }
 
     /// Like [`Transport::charge_input`], but waits for the memory. Requests that have each received a part could wait
@@ -141,13 +152,18 @@ impl Transport {
     pub(super) fn wait_for_input_memory(&mut self) -> impl Future<Output = bool> {
         // Boxed because it is rarely needed, and would enlarge every connection's future.
         Box::pin(async {
-            let deadline = Instant::now() + MEMORY_TIMEOUT;
+            let mut deadline = Instant::now() + MEMORY_TIMEOUT;
+            let mut progress = OVERDRAFT_PROGRESS.load(Relaxed);
             let mut turn = pin!(pools::OVERDRAFTS.acquire(self.tenant, 1));
             while !self.charge_input() {
                 if !self.may_overdraw || self.overdraft.is_some() || Instant::now() > deadline {
                     return false;
                 }
                 self.overdraft = timeout(MEMORY_POLL_INTERVAL, &mut turn).await.ok();
+                let latest = OVERDRAFT_PROGRESS.fetch_add(self.overdraft.is_some().into(), Relaxed);
+                if std::mem::replace(&mut progress, latest) != latest {
+                    deadline = Instant::now() + MEMORY_TIMEOUT;
+                }
             }
             true
         })
@@ -448,6 +464,9 @@ impl Transport {
     fn poll_read(&mut self, context: &mut Context<'_>, max_read: u64) -> Poll<io::Result<()>> {
         let mut limited = (&mut self.parser.buffer).limit(max_read.try_into().unwrap_or(usize::MAX));
         let count = ready!(pin!(self.socket.read_buf(&mut limited)).poll(context))?;
+        if self.overdraft.is_some() && self.parser.bytes() % (1 << 20) < count {
+            OVERDRAFT_PROGRESS.fetch_add(1, Relaxed);
+        }
         self.traffic += count;
         self.node.metrics.redis_input_bytes.fetch_add(count as u64, Relaxed);
         self.end_of_input = count == 0;

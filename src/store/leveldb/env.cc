@@ -38,7 +38,8 @@ thread_local size_t bytes_read = 0;
 Status ToStatus(const std::string& path, int error) {
   if (error == 0) return Status::OK();
   if (error == EBADMSG) return Status::Corruption(path, "the table footer has an invalid block handle");
-  if (error == ENOENT) return Status::NotFound(path, std::strerror(error));
+  // `NotFound` would make the rows of the table read as missing.
+  if (error == ENOENT) return Status::Corruption(path, "the table is missing");
   return Status::IOError(path, std::strerror(error));
 }
 
@@ -82,15 +83,20 @@ class TableFile final : public leveldb::RandomAccessFile {
   mutable std::string buffer_;
 };
 
+// Tells the failure to write a table from a bad sector in one that holds data. mod.rs looks for these words.
+Status OfNewTable(const Status& status) {
+  return status.ok() ? status : Status::IOError("cannot write a new table", status.ToString());
+}
+
 // A table that is being written. Nothing reads it before it is synced, so the flush after each block is skipped.
 class NewTableFile final : public leveldb::WritableFile {
  public:
   explicit NewTableFile(leveldb::WritableFile* file) : file_(file) {}
 
-  Status Append(const Slice& data) override { return file_->Append(data); }
+  Status Append(const Slice& data) override { return OfNewTable(file_->Append(data)); }
   Status Flush() override { return Status::OK(); }
-  Status Sync() override { return file_->Sync(); }
-  Status Close() override { return file_->Close(); }
+  Status Sync() override { return OfNewTable(file_->Sync()); }
+  Status Close() override { return OfNewTable(file_->Close()); }
 
  private:
   const std::unique_ptr<leveldb::WritableFile> file_;
@@ -114,8 +120,9 @@ class TableEnv final : public leveldb::EnvWrapper {
 
   Status NewWritableFile(const std::string& path, leveldb::WritableFile** result) override {
     Status status = target()->NewWritableFile(path, result);
-    if (status.ok() && IsTable(path)) *result = new NewTableFile(*result);
-    return status;
+    if (!IsTable(path)) return status;
+    if (status.ok()) *result = new NewTableFile(*result);
+    return OfNewTable(status);
   }
 
   void Schedule(void (*work)(void*), void* argument) override {

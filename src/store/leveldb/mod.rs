@@ -9,32 +9,33 @@
 mod checksum;
 mod env;
 mod long_rows;
+mod row_cache;
+
+pub use row_cache::without_caching;
 
 use self::long_rows::{RawKeys, is_short, root_key};
+use self::row_cache::{RowCache, TYPICAL_ROW_SIZE};
 use super::bloom::BloomFilter;
-use super::state::{DiskUsage, State, View, Visitor, WriteBatch, is_successor, share_row};
+use super::state::{DiskUsage, SmallTable, State, View, Visitor, WriteBatch, is_successor};
 use super::value_log::{ValueLog, ValueLogPin};
-use super::{fs_util, keys, page_cache};
+use super::{fs_util, keys};
 use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
-use crate::store::keys::RowKey;
 use crate::system::{lower_thread_priority, memory_limit, open_file_limit, scale_to_memory, spawn};
 use ::leveldb::compaction::Compaction;
 use ::leveldb::database::Database;
 use ::leveldb::database::cache::Cache;
 use ::leveldb::kv::KV;
 use bytes::Bytes;
-use foldhash::fast::RandomState;
 use leveldb::batch::{Batch as _, Writebatch};
 use leveldb::iterator::{Iterable, LevelDBIterator};
 use leveldb::options::{Options, ReadOptions, WriteOptions};
 use leveldb::snapshots::{Snapshot, Snapshots};
 use leveldb_sys as sys;
 use parking_lot::{Mutex, RwLock};
-use quick_cache::sync::GuardResult;
-use quick_cache::{OptionsBuilder, Weighter};
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::ffi::{CStr, c_char, c_void};
 use std::fs::{self, File};
 use std::io;
@@ -51,7 +52,8 @@ const WRITE_BUFFER_SIZE: usize = 16 << 20;
 /// Every cache miss reads and checksums one block, so small blocks make reads faster. The cost is a larger
 /// index, which is held in memory for each open table.
 pub(super) const BLOCK_SIZE: usize = 2 << 10;
-/// The block cache holds only the inner levels of [`long_rows`]. The row cache makes better use of memory for the rest.
+/// The block cache holds only the inner levels of [`long_rows`], and the blocks of a job that reads in key order. The
+/// row cache makes better use of memory for the rest.
 const BLOCK_CACHE_SIZE: usize = 32 << 20;
 /// The smallest and largest `max_open_files` that LevelDB supports.
 const MIN_OPEN_FILES: usize = 74;
@@ -69,20 +71,13 @@ const FD_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// only if LevelDB cannot create files.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A layer of the [`BloomFilter`] takes at most one part in this many of the memory. With 2 GiB, it holds 38
-/// million rows.
+/// The [`BloomFilter`] takes at most one part in this many of the memory. With 2 GiB, it holds 33 million rows.
 const FILTER_MEMORY_SHARE: usize = 32;
 /// A full filter is loaded again once there has been one deletion for this many of its rows.
 const FILTER_ROWS_PER_DELETION: usize = 4;
 /// Rows loaded into the filter per step. The first step runs when the database is opened, and is enough to load a
 /// small database completely.
 const FILTER_LOAD_BATCH: usize = 1 << 14;
-
-/// Estimated size of an average row in memory, in bytes.
-const TYPICAL_ROW_SIZE: usize = 256;
-/// A shard of the row cache is locked while its hash table grows. With a million rows, that would block the replica
-/// thread for long enough to cause an election.
-const MAX_CACHE_SHARD_SIZE: usize = 4 << 20;
 
 /// An iterator step that takes this long has probably skipped thousands of tombstones.
 const SLOW_STEP_THRESHOLD: Duration = Duration::from_millis(5);
@@ -112,39 +107,6 @@ impl db_key::Key for RawKey<'_> {
     }
 }
 
-/// The contents of a row in the cache, which clones them for each reader.
-struct CachedRow(Bytes);
-
-impl Clone for CachedRow {
-    fn clone(&self) -> CachedRow {
-        CachedRow(share_row(&self.0))
-    }
-}
-
-/// Weighs a cached row by its size in bytes plus an estimated overhead.
-#[derive(Clone)]
-struct RowWeighter;
-
-impl Weighter<RowKey, CachedRow> for RowWeighter {
-    fn weight(&self, row: &RowKey, CachedRow(value): &CachedRow) -> u64 {
-        (row.len() + value.len()) as u64 + 128
-    }
-}
-
-type RowCache = quick_cache::sync::Cache<RowKey, CachedRow, RowWeighter, RandomState>;
-
-/// Creates a row cache of `size` bytes.
-fn new_row_cache(size: usize) -> Result<RowCache> {
-    let cpus = crate::system::cpu_count();
-    let options = OptionsBuilder::new()
-        .estimated_items_capacity(size / TYPICAL_ROW_SIZE)
-        .weight_capacity(size as u64)
-        .shards((size / MAX_CACHE_SHARD_SIZE).max(4 * cpus))
-        .build()
-        .map_err(|error| Error::new(ErrorCode::Internal, "cannot create the row cache").cause(error))?;
-    Ok(RowCache::with_options(options, RowWeighter, RandomState::default(), Default::default()))
-}
-
 /// Settings and resources shared by all generations in a data directory.
 #[derive(Clone)]
 pub struct LevelDbContext {
@@ -159,7 +121,6 @@ pub struct LevelDbContext {
 /// One LevelDB database. It closes when the last reference to it, including any view, is dropped.
 pub struct LevelDbState {
     database: Database<RawKey<'static>>,
-    /// Recently read or written rows. A hit avoids reading and checksumming a block.
     cache: RowCache,
     /// The [root keys](root_key) of the rows that may exist in the database.
     filter: BloomFilter,
@@ -198,7 +159,7 @@ impl LevelDbState {
         Ok(state)
     }
 
-    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller. A layer of the
+    /// Like [`LevelDbState::open`], but leaves [`LevelDbState::load_filter`] to the caller. The
     /// filter takes at most `filter_bytes`.
     pub(super) fn open_without_filter(
         dir: &Path,
@@ -231,7 +192,7 @@ impl LevelDbState {
 
         // LevelDB starts its background thread lazily and aborts the process if that fails, so start it now.
         database.compact(&past_last_row(), &past_last_row());
-        let cache = new_row_cache(context.cache_size)?;
+        let cache = RowCache::new(context.cache_size)?;
         Ok(Arc::new_cyclic(|this| LevelDbState {
             database,
             cache,
@@ -341,6 +302,7 @@ impl LevelDbState {
         }
         // A write also reports tables that a background compaction failed to read.
         let is_unreadable = message.contains(EIO_MESSAGE)
+            && !message.contains("cannot write a new table")
             && (!write || TABLE_EXTENSIONS.iter().any(|extension| message.contains(extension)));
         let error = if is_corruption(message) || is_unreadable {
             leveldb_corruption(&self.dir, message)
@@ -356,7 +318,7 @@ impl LevelDbState {
 
     /// Writes a batch without updating the row cache. Must only be used on a generation that has no readers yet.
     pub(super) fn write_uncached(&self, batch: &WriteBatch) -> Result<()> {
-        self.put(batch, false)
+        self.put(batch, false).map(drop)
     }
 
     fn count_changes(&self, batch: &WriteBatch) {
@@ -366,26 +328,27 @@ impl LevelDbState {
         self.changed_bytes.fetch_add(batch.changes.iter().map(size).sum::<usize>() as u64, Ordering::Relaxed);
     }
 
-    fn put(&self, batch: &WriteBatch, sync: bool) -> Result<()> {
+    /// Writes a batch. Returns for each of its changes whether it probably overwrites a row.
+    fn put(&self, batch: &WriteBatch, sync: bool) -> Result<Vec<bool>> {
         let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
         let long = long.inspect_err(|error| self.latch(error.clone()))?;
-        let short = batch.changes.iter().filter(|(row, _)| is_short(row));
         self.renew_filter();
         let _keeps_filter = self.filter_lock.read();
         let mut changes = Writebatch::new();
-        for (key, value) in short.map(|(row, value)| (row, value)).chain(&long) {
-            match value {
-                Some(value) => {
-                    self.filter.insert(root_key(key));
-                    changes.put(RawKey::of(key), value);
-                }
-                None => {
-                    self.deletions.fetch_add(1, Ordering::Relaxed);
-                    changes.delete(RawKey::of(key));
-                }
-            }
+        let mut add = |key, value: &Option<Vec<u8>>| {
+            let Some(value) = value else {
+                self.deletions.fetch_add(1, Ordering::Relaxed);
+                changes.delete(RawKey::of(key));
+                return false;
+            };
+            changes.put(RawKey::of(key), value);
+            self.filter.insert(root_key(key))
+        };
+        let overwrites = batch.changes.iter().map(|(row, value)| is_short(row) && add(row, value)).collect();
+        for (key, value) in long.iter() {
+            add(key, value);
         }
-        self.write_keys(&changes, sync)
+        self.write_keys(&changes, sync).map(|()| overwrites)
     }
 
     fn write_keys(&self, changes: &Writebatch<RawKey<'_>>, sync: bool) -> Result<()> {
@@ -445,7 +408,7 @@ impl LevelDbState {
         snapshot: Option<&Snapshot<'_, RawKey<'static>>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
-        let mut step_started = Instant::now();
+        let mut step_started = coarse_time();
         let iterator = self.database.iter(read_options(next, snapshot));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
         cursor.set_upper_bound(to);
@@ -456,7 +419,7 @@ impl LevelDbState {
             if let Some(message) = cursor.error() {
                 return Err(message);
             }
-            if step_started.elapsed() > SLOW_STEP_THRESHOLD {
+            if coarse_time() > step_started + SLOW_STEP_THRESHOLD {
                 self.compact_tombstones(next.clone(), cursor.row().map_or(to, |(row, _)| row).to_vec());
             }
             let Some((row, value)) = cursor.row() else { return Ok(()) };
@@ -466,7 +429,7 @@ impl LevelDbState {
             if visit(row, value).is_break() || is_successor(row, to) {
                 return Ok(());
             }
-            step_started = Instant::now();
+            step_started = coarse_time();
             cursor.next();
         }
     }
@@ -501,6 +464,8 @@ impl LevelDbState {
         // An error is latched, and the next write reports it.
         let _ = self.write_keys(&bounds, false);
         self.database.compact(&RawKey::of(from), &RawKey::of(&last));
+        // LevelDB tells only a write that the compaction has failed.
+        let _ = self.write_keys(&Writebatch::new(), false);
     }
 
     /// Compacts away the tombstones between two adjacent keys, in the background. LevelDB might otherwise
@@ -539,26 +504,27 @@ impl State for LevelDbState {
     }
 
     fn get_shared(&self, row: &[u8]) -> Result<Option<Bytes>> {
-        if let Some(CachedRow(value)) = self.cache.get(row) {
-            return Ok(Some(value));
+        if let Some(value) = self.cache.get(row) {
+            return Ok(value);
         }
         if self.is_definitely_absent(row) {
             return Ok(None);
         }
-        // Another thread may be reading the same row from the disk, and a probe must not wait for it.
-        let timeout = page_cache::is_probing().then_some(Duration::ZERO);
-        match self.cache.get_value_or_guard(&RowKey::from(row), timeout) {
-            GuardResult::Value(CachedRow(value)) => Ok(Some(value)),
-            GuardResult::Timeout => Ok(self.read(row, None)?.map(Bytes::from)),
-            GuardResult::Guard(guard) => {
-                let found = self.read(row, None)?.map(Bytes::from);
-                if let Some(value) = &found {
-                    // A concurrent write invalidates the guard, so a stale value is never cached.
-                    let _ = guard.insert(CachedRow(share_row(value)));
-                }
-                Ok(found)
-            }
+        self.cache.load(row, || self.read(row, None))
+    }
+
+    fn small_table(&self, member: &[u8]) -> Result<Option<SmallTable>> {
+        let Some((name, (space, slot, id))) = row_cache::table_name(member).zip(keys::decode_member(member))
+        else {
+            return Ok(None);
+        };
+        let (from, to) = keys::table_range(space, slot, id, &[]);
+        // A scan that starts in the middle wants only a few rows.
+        if member > &from[..] {
+            return Ok(self.cache.get(&name).flatten().and_then(SmallTable::decode));
         }
+        let read = || SmallTable::encode(|visit| self.scan(&from, &to, visit)).map(Some);
+        Ok(self.cache.load(&name, read)?.and_then(SmallTable::decode))
     }
 
     fn is_definitely_absent(&self, row: &[u8]) -> bool {
@@ -577,22 +543,10 @@ impl State for LevelDbState {
 
     fn write_owned(&self, batch: WriteBatch) -> Result<()> {
         self.count_changes(&batch);
-        self.put(&batch, false)?;
-        for (row, value) in batch.changes {
-            let row = RowKey::from(&row[..]);
-            match value {
-                // A row that was just written is likely to be accessed again soon.
-                Some(value) => {
-                    // Invalidate the guard of any read in flight. `insert` does not do so when the new row is
-                    // too large to be cached.
-                    if !self.cache.contains_key(&row) {
-                        self.cache.remove(&row);
-                    }
-                    self.cache.insert(row, CachedRow(value.into()));
-                }
-                None => drop(self.cache.remove(&row)),
-            }
-        }
+        let overwrites = self.put(&batch, false)?;
+        let changes = batch.changes.into_iter().zip(overwrites);
+        self.cache
+            .update(changes.map(|((row, value), overwrites)| (row, if overwrites { value } else { None })));
         Ok(())
     }
 
@@ -600,9 +554,7 @@ impl State for LevelDbState {
     fn write_large(&self, batch: WriteBatch) -> Result<()> {
         self.count_changes(&batch);
         self.put(&batch, false)?;
-        for (row, _) in batch.changes {
-            self.cache.remove(&row[..]);
-        }
+        self.cache.update(batch.changes.into_iter().map(|(row, _)| (row, None)));
         Ok(())
     }
 
@@ -681,9 +633,11 @@ struct KeysAt<'a> {
 impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         let KeysAt { state, snapshot } = *self;
-        let key = RawKey::of(key);
+        let fill_cache = continues_ascent(key) || long_rows::is_inner(key);
         let value = state.call_with_retry("read", false, || {
-            state.database.get_bytes(read_options(&key.0, snapshot), &key)
+            state
+                .database
+                .get_bytes(ReadOptions { verify_checksums: true, fill_cache, snapshot }, RawKey::of(key))
         })?;
         Ok(value.map(Vec::from))
     }
@@ -780,6 +734,15 @@ fn call<T>(
     })
 }
 
+/// Returns the monotonic time to within a few milliseconds. A precise clock would cost as much as a step of a scan.
+fn coarse_time() -> Duration {
+    let clock = cfg_select! {
+        target_os = "linux" => rustix::time::ClockId::MonotonicCoarse,
+        _ => rustix::time::ClockId::Monotonic,
+    };
+    Duration::try_from(rustix::time::clock_gettime(clock)).unwrap_or_default()
+}
+
 /// Returns the options for a read that starts at `key`.
 fn read_options<'a>(
     key: &[u8],
@@ -788,9 +751,19 @@ fn read_options<'a>(
     ReadOptions { verify_checksums: true, fill_cache: long_rows::is_inner(key), snapshot }
 }
 
-/// Returns whether `message` reports corruption. `NotFound` from a scan means that a file is missing. For a point
-/// read, the C API cannot distinguish that from a missing row, but LevelDB checks that all tables exist when it
-/// opens the database.
+/// Returns whether this thread has been reading ever higher keys, so that it will probably want the neighbors of `key`.
+fn continues_ascent(key: &[u8]) -> bool {
+    /// Random keys form such a run once in 40,000 reads.
+    const MIN_RUN: usize = 7;
+    thread_local!(static LAST: RefCell<(Vec<u8>, usize)> = RefCell::default());
+    LAST.with_borrow_mut(|(last, run)| {
+        *run = if key >= &last[..] { *run + 1 } else { 0 };
+        key.clone_into(last);
+        *run >= MIN_RUN
+    })
+}
+
+/// Returns whether `message` reports corruption. `NotFound` means that a file other than a table is missing.
 fn is_corruption(message: &str) -> bool {
     message.starts_with("Corruption") || message.starts_with("NotFound")
 }
@@ -916,20 +889,35 @@ mod tests {
     use env::FOOTER_SIZE;
 
     #[test]
-    fn read_racing_with_a_write_does_not_cache_a_stale_value() {
+    fn row_is_cached_once_it_is_read_or_written_again() {
         let dir = tempfile::tempdir().unwrap();
-        let context = LevelDbContext { cache_size: 64 << 10, ..leveldb_context() };
-        let state = LevelDbState::open(&dir.path().join("db"), true, &context).unwrap();
-        for length in [1, 1 << 20] {
-            let GuardResult::Guard(guard) = state.cache.get_value_or_guard(&RowKey::from(&b"a"[..]), None)
-            else {
-                panic!("the row is already cached")
-            };
-            state.write(&WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1; length]))] }).unwrap();
-            let _ = guard.insert(CachedRow("old".into()));
-            assert_eq!(state.get(b"a").unwrap().unwrap().len(), length);
-            state.write(&WriteBatch { changes: vec![(b"a".to_vec(), None)] }).unwrap();
+        let state = LevelDbState::open(&dir.path().join("db"), true, &leveldb_context()).unwrap();
+        let write = |rows: &[u8], value| {
+            let changes = rows.iter().map(|row| (vec![*row], Some(vec![value]))).collect();
+            state.write(&WriteBatch { changes }).unwrap();
+        };
+        let cached = || b"abc".map(|row| state.cache.get(&[row]).flatten().map(|value| value[0]));
+        write(b"abc", 1);
+        assert_eq!(cached(), [None; 3]);
+        state.get(b"a").unwrap();
+        write(b"b", 2);
+        assert_eq!(cached(), [Some(1), Some(2), None]);
+    }
+
+    #[test]
+    fn failed_compaction_is_noticed_without_another_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let state =
+            LevelDbState::open_without_filter(dir.path(), true, &leveldb_context(), 128 << 10).unwrap();
+        let changes = (0..5000).map(|number| (format!("b{number}").into_bytes(), Some(vec![1]))).collect();
+        state.write(&WriteBatch { changes }).unwrap();
+        state.flush().unwrap();
+        for table in files_with(dir.path(), &["ldb"]).unwrap() {
+            let file = std::fs::OpenOptions::new().write(true).open(table).unwrap();
+            std::os::unix::fs::FileExt::write_all_at(&file, b"damage", 10).unwrap();
         }
+        state.compact(&[], keys::END);
+        assert_eq!(state.failure().map(|error| error.code()), Some(ErrorCode::Corrupt));
     }
 
     #[test]

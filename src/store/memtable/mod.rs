@@ -13,12 +13,13 @@
 //! A large value stays in the Raft log, and a table holds only a pointer to it. A drain copies such values
 //! into key order, as [`own_values`] explains.
 
+mod index;
 mod own_values;
 mod table;
 #[cfg(test)]
 mod tests;
 
-use super::record::ValuePointer;
+use super::record::{Record, ValuePointer, is_same_record};
 use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch};
 use super::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
 use crate::backoff::Backoff;
@@ -28,6 +29,7 @@ use own_values::OwnValues;
 pub use own_values::RunLimits;
 use parking_lot::{Mutex, RwLock};
 use smallvec::SmallVec;
+use std::borrow::Cow;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Weak};
@@ -240,7 +242,15 @@ impl Memtable {
         let memtable = self.this.upgrade().ok_or_else(closing)?;
         let pin = self.value_log().pin();
         let layers = self.layers.read();
-        Ok(MemtableView { memtable, sequence: layers.active.begin_read(), layers: layers.clone(), _pin: pin })
+        let sequence = layers.active.begin_read();
+        pin.limit_to_existing_files();
+        Ok(MemtableView {
+            memtable,
+            sequence,
+            layers: layers.clone(),
+            is_spoiled: AtomicBool::new(false),
+            _pin: pin,
+        })
     }
 
     /// Starts a drain in the background, unless one has been requested already.
@@ -375,6 +385,7 @@ struct MemtableView {
     layers: Arc<Layers>,
     /// The sequence number of the last batch in the active table that is visible to this view.
     sequence: Arc<Sequence>,
+    is_spoiled: AtomicBool,
     _pin: ValueLogPin,
 }
 
@@ -385,8 +396,14 @@ impl MemtableView {
         self.memtable.rotations.load(SeqCst) == self.layers.rotations
     }
 
-    /// Merges the tables into a scan of the base, unless the base is known to have no rows in the range.
-    fn merge(&self, from: &[u8], to: &[u8], skips_base: bool, visit: &mut Visitor<'_>) -> Result<()> {
+    /// Merges the tables into `scan_base`.
+    fn merge(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        scan_base: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
+        visit: &mut Visitor<'_>,
+    ) -> Result<()> {
         if from >= to {
             return Ok(());
         }
@@ -395,12 +412,14 @@ impl MemtableView {
         let cursors = tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to)));
         let mut buffered = BufferedRows { cursors: cursors.collect(), tombstones: 0 };
         let mut flow = ControlFlow::Continue(());
-        if !skips_base {
-            self.layers.base()?.scan(from, to, &mut |row, value| {
-                flow = buffered.visit_through(row, value, visit);
-                flow
-            })?;
+        let is_unchanged = buffered.current().is_none();
+        if is_unchanged {
+            return scan_base(visit);
         }
+        scan_base(&mut |row, value| {
+            flow = buffered.visit_through(row, value, visit);
+            flow
+        })?;
         while flow.is_continue() && buffered.current().is_some() {
             flow = buffered.visit_current(visit);
         }
@@ -433,14 +452,41 @@ impl View for MemtableView {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.merge(from, to, false, visit)
+        self.merge(from, to, |visit| self.layers.base()?.scan(from, to, visit), visit)
+    }
+
+    /// A repair changes the row in the state, while this view keeps pointing to the corrupt copy.
+    fn resolve<'a>(&self, row: &[u8], stored: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        self.value_log().resolve(row, stored).or_else(|error| {
+            let Ok(current) = self.memtable.record_at(row) else { return Err(error) };
+            let same = current.map(Record::into_row).filter(|current| is_same_record(stored, current));
+            self.is_spoiled.fetch_or(same.is_none(), SeqCst);
+            same.map(Cow::Owned).ok_or(error)
+        })
+    }
+
+    fn is_spoiled(&self) -> bool {
+        self.is_spoiled.load(SeqCst)
     }
 
     fn scan_guarded(&self, from: &[u8], guard: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        // If the base lacks the guard, it has no row of the range, and a seek would be wasted.
-        let is_new = self.memtable.state.is_definitely_absent(guard) && self.is_recent()
-            || self.layers.get(guard, *self.sequence).is_some() && self.layers.base()?.get(guard)?.is_none();
-        self.merge(from, guard, is_new, visit)
+        let state = &self.memtable.state;
+        let scan_base = |visit: &mut Visitor<'_>| {
+            // If the base lacks the guard, it has no row of the range, and a seek would be wasted.
+            if state.is_definitely_absent(guard) && self.is_recent() {
+                return Ok(());
+            }
+            // As for a single row, the state's result is valid if no newer table has begun to drain.
+            if self.is_recent()
+                && let Some(table) = state.small_table(from)?
+                && self.is_recent()
+            {
+                table.scan(from, visit);
+                return Ok(());
+            }
+            self.layers.base()?.scan(from, guard, visit)
+        };
+        self.merge(from, guard, scan_base, visit)
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {

@@ -14,10 +14,10 @@
 //! keeps the segment.
 
 use crate::error::Result;
-use crate::store::record::{self, ValuePointer};
+use crate::store::record::{self, ValuePointer, is_segment};
 use crate::store::runs::{MAX_SMALL_VALUE, RunWriter, SORT_BYTES, StoredValue};
 use crate::store::state::WriteBatch;
-use crate::store::value_log::{ValueLog, ValueLogWriter, is_segment};
+use crate::store::value_log::{ValueLog, ValueLogWriter};
 use crate::system::scale_to_memory;
 use std::sync::Arc;
 

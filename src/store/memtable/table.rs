@@ -1,17 +1,18 @@
 //! An in-memory table that stores the versions of each row that a reader can still see.
 //!
-//! Rows live in a hash map, so inserts and point lookups do not pay for ordering. The ordered index is built
-//! by scans, incrementally, and only for the rows that share their first byte with the scanned range: a scan
-//! of the expiry rows does not sort the records.
+//! Rows live in a hash map, so inserts and point lookups do not pay for ordering. The ordered [`Index`] is
+//! built by scans, and only for the rows that share their first byte with the scanned range: a scan
+//! of the expiry rows does not touch the records.
 
 use super::SpawnFn;
+use super::index::Index;
 use crate::store::keys::RowKey;
 use crate::store::state::{WriteBatch, share_row};
 use bytes::Bytes;
 use foldhash::HashMap;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
+use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
@@ -48,11 +49,11 @@ impl Version {
 /// The rows that share their first byte.
 #[derive(Default)]
 struct Partition {
-    /// The rows that were added or removed, and that the ordered index does not reflect yet.
-    changed: VecDeque<RowKey>,
-    /// The number of changes that it does reflect.
-    indexed: usize,
-    /// The memory of `changed`, in bytes.
+    /// The rows that were added or removed, and that the ordered index has not taken yet.
+    changed: Vec<RowKey>,
+    /// Whether it has taken any.
+    is_indexed: bool,
+    /// The memory of the changes that it has not sorted, in bytes.
     size: usize,
 }
 
@@ -102,7 +103,7 @@ impl Rows {
         }
         let partition = self.partitions[partition].get_mut();
         partition.size += size_of_key(&row);
-        partition.changed.push_back(row);
+        partition.changed.push(row);
     }
 
     fn total_size(&self) -> usize {
@@ -126,7 +127,7 @@ impl Rows {
             {
                 let (row, version) = entry.remove_entry();
                 self.size -= ROW_OVERHEAD + row.len() + version.size();
-                if self.partitions[partition_of(&row)].get_mut().indexed > 0 {
+                if self.partitions[partition_of(&row)].get_mut().is_indexed {
                     self.record_change(row);
                 }
             }
@@ -150,7 +151,7 @@ fn partition_of(row: &[u8]) -> usize {
 pub(super) struct Table {
     rows: RwLock<Rows>,
     /// Must be locked before `rows`. [`Table::write`] never takes this lock.
-    index: Mutex<BTreeSet<RowKey>>,
+    index: Mutex<Index>,
     /// The sequence numbers of the readers, in ascending order. Must be locked after `rows`.
     readers: Mutex<Vec<Weak<Sequence>>>,
     /// Shared with the table's predecessors and successors, to count them.
@@ -254,48 +255,33 @@ impl Table {
         WriteBatch { changes: changes.collect() }
     }
 
-    /// Indexes the existing rows of all partitions that overlap `from..to`.
-    fn update_index(&self, from: &[u8], to: &[u8]) {
-        for number in partition_of(from)..=partition_of(to) {
-            let progress = |partition: &Mutex<Partition>| {
-                let partition = partition.lock();
-                (partition.indexed, partition.changed.len())
-            };
-            let mut index = self.index.lock();
-            let Some((indexed, changed)) = self.rows.read().partitions.get(number).map(progress) else {
-                return;
-            };
-            if number > 0 && to == [number as u8] {
-                continue;
+    /// Hands the changes of all partitions that overlap `from..to` to `index`.
+    fn collect_changes(&self, index: &mut Index, from: &[u8], to: &[u8]) {
+        let rows = self.rows.read();
+        for (first, partition) in (0..=u8::MAX).zip(&rows.partitions).skip(partition_of(from)) {
+            if first > 0 && [first][..] >= *to {
+                break;
             }
-            let mut has_more = changed > 0;
-            while has_more {
-                has_more = self.index_page(&mut index, number) < indexed + changed;
-                MutexGuard::bump(&mut index);
+            let mut partition = partition.lock();
+            if !partition.changed.is_empty() {
+                partition.is_indexed = true;
+                index.add(first, std::mem::take(&mut partition.changed));
             }
         }
     }
 
-    /// Adds the next changes of a partition to `index`, and returns how many it reflects now.
-    fn index_page(&self, index: &mut BTreeSet<RowKey>, number: usize) -> usize {
-        let rows = self.rows.read();
-        let mut partition = rows.partitions[number].lock();
-        let count = partition.changed.len().min(MAX_ROWS_PER_LOCK);
-        let page: Vec<_> =
-            partition.changed.drain(..count).map(|row| (rows.latest.contains_key(&row), row)).collect();
-        partition.size -= page.iter().map(|(_, row)| size_of_key(row)).sum::<usize>();
-        partition.indexed += count;
-        let indexed = partition.indexed;
-        drop(partition);
-        drop(rows);
-        for (exists, row) in page {
-            if exists {
-                index.insert(row)
-            } else {
-                index.remove(&row)
-            };
+    /// Brings `index` up to date at `row`.
+    fn sort_changes_at(&self, index: &mut Index, row: &[u8]) {
+        while let Some(mut changes) = index.take_changes_at(row) {
+            let rows = self.rows.read();
+            let size: usize = changes.iter().map(|row| size_of_key(row)).sum();
+            rows.partitions[partition_of(row)].lock().size -= size;
+            for removed in changes.extract_if(.., |row| !rows.latest.contains_key(row)) {
+                index.sorted.remove(&removed);
+            }
+            drop(rows);
+            index.sorted.extend(changes);
         }
-        indexed
     }
 }
 
@@ -326,11 +312,9 @@ pub(super) type Change<'a> = (&'a [u8], Option<&'a [u8]>);
 pub(super) struct TableCursor<'a> {
     table: &'a Table,
     sequence: Sequence,
-    from: &'a [u8],
+    /// The rows before this one have been examined. It is `None` at the end.
+    next: Option<RowKey>,
     to: &'a [u8],
-    /// The last key that was examined.
-    resume_after: Option<RowKey>,
-    exhausted: bool,
     page_rows: usize,
     page: Vec<(Span, Option<Span>)>,
     position: usize,
@@ -344,19 +328,20 @@ impl<'a> TableCursor<'a> {
         sequence: Sequence,
         (from, to): (&'a [u8], &'a [u8]),
     ) -> TableCursor<'a> {
-        table.update_index(from, to);
+        let mut index = table.index.lock();
+        table.collect_changes(&mut index, from, to);
         let mut cursor = TableCursor {
             table,
             sequence,
-            from,
+            next: Some(RowKey::from(from)),
             to,
-            resume_after: None,
-            exhausted: false,
             page_rows: FIRST_PAGE_ROWS,
             page: Vec::new(),
             position: 0,
             buffer: Vec::new(),
         };
+        cursor.read_page(&mut index);
+        drop(index);
         cursor.refill();
         cursor
     }
@@ -373,28 +358,27 @@ impl<'a> TableCursor<'a> {
 
     fn refill(&mut self) {
         // A page is empty if all of its keys were inserted after `sequence`.
-        while self.position >= self.page.len() && !self.exhausted {
-            self.page.clear();
-            self.buffer.clear();
-            self.position = 0;
-            let index = self.table.index.lock();
-            let lower = self.resume_after.as_deref().map_or(Bound::Included(self.from), Bound::Excluded);
-            let mut keys = index.range::<[u8], _>((lower, Bound::Excluded(self.to)));
-            let rows = self.table.rows.read();
-            for remaining in (0..self.page_rows).rev() {
-                let Some(key) = keys.next() else {
-                    self.exhausted = true;
-                    break;
-                };
-                if let Some(value) = rows.get(key, self.sequence) {
-                    let row = Span::append(&mut self.buffer, key);
-                    self.page.push((row, value.map(|value| Span::append(&mut self.buffer, value))));
-                }
-                if remaining == 0 {
-                    self.resume_after = Some(key.clone());
-                }
-            }
-            self.page_rows = MAX_ROWS_PER_LOCK.min(2 * self.page_rows);
+        while self.position >= self.page.len() && self.next.is_some() {
+            self.read_page(&mut self.table.index.lock());
         }
+    }
+
+    fn read_page(&mut self, index: &mut Index) {
+        let Some(from) = self.next.take() else { return };
+        self.page.clear();
+        self.buffer.clear();
+        self.position = 0;
+        self.table.sort_changes_at(index, &from);
+        let end = index.next_pile(&from).map_or(self.to, |start| start.min(self.to));
+        let mut keys = index.sorted.range::<[u8], _>((Bound::Included(&from[..]), Bound::Excluded(end)));
+        let rows = self.table.rows.read();
+        for key in keys.by_ref().take(self.page_rows) {
+            if let Some(value) = rows.get(key, self.sequence) {
+                let row = Span::append(&mut self.buffer, key);
+                self.page.push((row, value.map(|value| Span::append(&mut self.buffer, value))));
+            }
+        }
+        self.next = keys.next().cloned().or_else(|| (end < self.to).then(|| RowKey::from(end)));
+        self.page_rows = MAX_ROWS_PER_LOCK.min(2 * self.page_rows);
     }
 }

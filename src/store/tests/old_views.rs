@@ -4,7 +4,7 @@ use super::leveldb_context;
 use crate::store::disk::SystemDisk;
 use crate::store::doubles::SeededRng;
 use crate::store::gc::{self, GcOptions};
-use crate::store::keys;
+use crate::store::keys::{self, Space};
 use crate::store::leveldb::{LevelDbContext, LevelDbState};
 use crate::store::memtable::{Memtable, SpawnFn};
 use crate::store::record::{self, Meta};
@@ -25,13 +25,12 @@ type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Returns the row of a member of `table`. Every third is a long row.
 fn member(table: usize, number: usize) -> Vec<u8> {
     let padding = if number.is_multiple_of(3) { 600 } else { 0 };
-    keys::record(format!("{{t}}{table:02}/{number}{}", "-".repeat(padding)).as_bytes())
+    keys::member(Space::Values, 1, table as u64, format!("{number}{}", "-".repeat(padding)).as_bytes())
 }
 
 /// Returns the start of the rows of `table`, and its guard.
 fn bounds(table: usize) -> (Vec<u8>, Vec<u8>) {
-    let row = |suffix| keys::record(format!("{{t}}{table:02}{suffix}").as_bytes());
-    (row("/"), row("~"))
+    keys::table_range(Space::Values, 1, table as u64, &[])
 }
 
 struct Store {

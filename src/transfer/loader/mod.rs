@@ -13,15 +13,18 @@
 mod window;
 
 use self::window::{Delivery, Window};
+use super::requests::{begin_writing, encode, probe};
+use super::temp_file::cannot_keep;
 use crate::api::slots::{slot, split_database, stored_key};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::backoff::Backoff;
 use crate::client::{Client, MAX_KEY_LEN, MAX_TIMEOUT, PutOptions};
 use crate::clock::wall_clock_ms;
-use crate::encoding::codec::{self, Blob};
+use crate::encoding::codec::Blob;
 use crate::error::{Error, ErrorCode, Result};
+use crate::kv::dump::KeyInfo;
 use crate::kv::dump::load::LoadStep;
-use crate::kv::dump::{Fragment, KeyInfo};
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::items::Element;
 use crate::kv::{Expiry, STAGING_INFIX, glob, is_staging_key};
 use crate::store::record::CHUNK_SIZE;
@@ -42,15 +45,14 @@ const MAX_UNSPOOLED_BYTES: usize = 512 << 20;
 /// space of the log, and of an earlier attempt, within seconds.
 const SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The TTL of a staging key, which is renewed on every write.
-const STAGING_TTL: Duration = Duration::from_secs(10 * 60);
-// Otherwise a staging key could expire while a write to it is being retried.
-const _: () = assert!(STAGING_TTL.as_millis() > MAX_TIMEOUT.as_millis() + SPACE_TIMEOUT.as_millis());
+const STAGING_TTL: Duration = Duration::from_secs(15 * 60);
+// Otherwise a staging key could expire while a write to it is being retried. The last attempt of a patient load can
+// begin at the end of its patience.
+const _: () = assert!(STAGING_TTL.as_millis() > 2 * MAX_TIMEOUT.as_millis() + SPACE_TIMEOUT.as_millis());
 /// A staging key starts with this much of its key. The search for one in the same slot hashes thousands of candidates.
 const MAX_STAGING_STEM_LEN: usize = 256;
 /// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
 const MAX_TTL_MS: i64 = i64::MAX / 2;
-/// The length at which a node cuts off the purpose in its audit line.
-const MAX_PURPOSE_CHARS: usize = 200;
 
 /// Why a key is left as it was.
 pub(super) enum Omission {
@@ -184,8 +186,7 @@ impl<'a> Loader<'a> {
     /// Creates a loader, after checking that the client's token may write. `purpose` goes into a node's audit log, so
     /// it must hold no secret.
     pub fn new(client: &'a Client, purpose: &str) -> Result<Loader<'a>> {
-        let purpose: String = purpose.chars().take(MAX_PURPOSE_CHARS).collect();
-        Ok(Loader::with_claim(client, parse_reply(&client.load(None, &[], Some(&purpose))?)?, Vec::new()))
+        Ok(Loader::with_claim(client, begin_writing(client, purpose)?, Vec::new()))
     }
 
     /// Creates a loader whose loads begin with `claim`. Its expiry times are on the cluster's clock.
@@ -193,6 +194,11 @@ impl<'a> Loader<'a> {
         let mut encoded = Vec::new();
         encode(&claim, &mut encoded);
         Loader::with_claim(client, max_item_bytes, encoded)
+    }
+
+    /// Returns a loader with the same limit and claim.
+    pub(super) fn sibling(&self) -> Loader<'a> {
+        Loader::with_claim(self.client, self.max_item_bytes, self.claim.clone())
     }
 
     fn with_claim(client: &'a Client, max_item_bytes: usize, claim: Vec<u8>) -> Loader<'a> {
@@ -479,13 +485,6 @@ impl Sender {
     }
 }
 
-/// Returns whether each of `keys` exists. They must belong to one group.
-pub(super) fn probe(client: &Client, keys: &[&[u8]]) -> Result<Vec<bool>> {
-    let mut load = Vec::new();
-    keys.iter().for_each(|key| encode(&LoadStep::Probe(key.to_vec().into()), &mut load));
-    parse_reply(&client.load(keys.first().copied(), &load, None)?)
-}
-
 /// Returns the stored form of a key from Redis, or why it cannot be stored.
 pub fn redis_key(database: u8, name: &[u8]) -> Result<Vec<u8>, String> {
     let key = stored_key(database, name);
@@ -529,15 +528,6 @@ pub(super) fn omission(result: Result<()>) -> Result<Option<Omission>> {
     }
 }
 
-pub(super) fn parse_reply<T: serde::de::DeserializeOwned>(reply: &[u8]) -> Result<T> {
-    serde_json::from_slice(reply)
-        .map_err(|error| Error::new(ErrorCode::Io, "the node sent a malformed reply").cause(error))
-}
-
-pub(super) fn encode(step: &LoadStep, load: &mut Vec<u8>) {
-    *load = codec::encode_into(step, std::mem::take(load)).expect("every step has a known length");
-}
-
 fn weight(item: &Item, key: &[u8]) -> usize {
     // Each item of a stream takes commands of its own, which repeat the key.
     let (elements, commands) = match item {
@@ -568,9 +558,7 @@ fn staging_prefix(key: &[u8]) -> Vec<u8> {
 }
 
 fn spool_error(error: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "cannot keep a large value in a temporary file")
-        .cause(error)
-        .hint("set TMPDIR to a directory with more free space")
+    cannot_keep("a large value", error)
 }
 
 #[cfg(test)]

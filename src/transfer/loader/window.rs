@@ -5,11 +5,12 @@
 //! that it touches. It is then divided into *stripes*, whose loads are sent concurrently. The values of one
 //! key are in one stripe, and keep their order.
 
-use super::{ELEMENT_WEIGHT, LOAD_WEIGHT, Omission, Rejection, Sender, encode, omission, probe};
+use super::{ELEMENT_WEIGHT, LOAD_WEIGHT, Omission, Rejection, Sender, omission};
 use crate::api::slots::slot;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::system::scale_to_memory;
+use crate::transfer::requests::{encode, probe};
 use std::ops::Range;
 use std::panic::resume_unwind;
 use std::sync::Arc;

@@ -13,9 +13,11 @@ use crate::error::{Error, ErrorCode, Result};
 use crate::kv::dump::load::LoadStep;
 use crate::kv::types::function::Edit;
 use crate::kv::{Lock, parse_replicated};
-use crate::transfer::loader::{Loader, encode};
+use crate::transfer::loader::Loader;
 use crate::transfer::lock::{self, HeldLock, persist};
 use crate::transfer::rdb::Imported;
+use crate::transfer::requests::describe_locks;
+use crate::transfer::requests::encode;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -204,7 +206,7 @@ impl<'a> Applier<'a> {
     ///
     /// [`ErrorCode::Locked`] if it covers other databases.
     pub fn find_lock(client: &Client, databases: Databases) -> Result<Option<Lock>> {
-        match lock::describe(client, databases)?.held.into_iter().find(|lock| lock.overlaps(databases)) {
+        match describe_locks(client, databases)?.held.into_iter().find(|lock| lock.overlaps(databases)) {
             Some(lock) if lock.databases != databases => Err(lock.error()),
             lock => Ok(lock),
         }

@@ -16,7 +16,7 @@ use crate::encoding::text::{excerpt, pluralize};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::types::hash::MAX_EXPIRY_MS;
 use crate::kv::types::hyperloglog::registers_of;
-use crate::transfer::lock;
+use crate::transfer::requests::describe_locks;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -87,7 +87,7 @@ pub fn compare(
         session,
         selected: 0,
         started: Instant::now(),
-        started_at_ms: lock::describe(client, Databases::only(databases[0].1))?.time,
+        started_at_ms: describe_locks(client, Databases::only(databases[0].1))?.time,
         has_relative_ttls: info.get("redis_version").is_some_and(|version| version.starts_with("6.")),
     };
 
@@ -202,6 +202,7 @@ impl Comparison {
         } else {
             return Ok(Verdict::Differs(if is_absent { "existence" } else { "TTL" }));
         };
+        // This includes a key that is absent on both sides.
         let may_have_expired = source_ttl.min(copy_ttl) <= self.tolerance_ms();
         Ok(if may_have_expired { Verdict::PartlySame } else { verdict })
     }
@@ -222,6 +223,7 @@ impl Comparison {
         }
         let mut reply = self.ask("GETRANGE", name, &["0", &(MAX_BYTES - 1).to_string()])?;
         let original = reply.pop().flatten().unwrap_or_default();
+        // The same HyperLogLog has several encodings.
         if original != copy && registers_of(&copy).is_none_or(|copy| registers_of(&original) != Some(copy)) {
             Ok(Verdict::Differs("value"))
         } else if copy.len() < MAX_BYTES {
@@ -355,8 +357,7 @@ impl Comparison {
     }
 
     fn ttls_agree(&self, source: u64, copy: u64) -> bool {
-        source.abs_diff(copy) <= self.tolerance_ms()
-            || self.has_relative_ttls && (source..FOREVER).contains(&copy)
+        source.abs_diff(copy) <= self.tolerance_ms() || self.has_relative_ttls && is_prolonged(source, copy)
     }
 
     fn select(&mut self, database: &Database) -> Result<()> {
@@ -383,6 +384,11 @@ impl Comparison {
             Error::new(code, format!("{address} refuses {command}: {reason}"))
         })
     }
+}
+
+/// Returns whether lag alone can explain these TTLs. It keeps no key alive, because the source replicates an expiry.
+fn is_prolonged(source: u64, copy: u64) -> bool {
+    source > 0 && (source..FOREVER).contains(&copy)
 }
 
 /// Returns the first items of a collection, and whether they are all of them.
@@ -442,4 +448,15 @@ fn ttl_of(time: i64, origin: u64) -> u64 {
 
 fn parse<T: FromStr>(value: Option<Bytes>) -> Option<T> {
     std::str::from_utf8(&value?).ok()?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_explains_a_longer_ttl_but_not_a_key_that_the_source_lacks() {
+        assert!(is_prolonged(1000, 60_000));
+        assert!(!is_prolonged(0, 60_000) && !is_prolonged(1000, FOREVER) && !is_prolonged(60_000, 1000));
+    }
 }

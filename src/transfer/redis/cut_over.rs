@@ -21,6 +21,7 @@ use crate::encoding::text::format_bytes;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Lock;
 use crate::transfer::lock;
+use crate::transfer::requests::describe_locks;
 use signal_hook::consts::{SIGALRM, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGUSR1, SIGUSR2};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,6 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How often the [`Watchdog`] looks, and after how long it takes a cut-over for dead.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(1);
 const WATCHDOG_TIMEOUT: Duration = Duration::from_secs(20);
+// Otherwise the watchdog could take over from a cut-over that is still catching up. It may from one whose requests
+// hang: that one then fails to release the lock, and the source accepts writes again sooner.
+const _: () = assert!(WATCHDOG_TIMEOUT.as_millis() > QUIET_TIME.as_millis() + FINAL_TIMEOUT.as_millis());
 
 #[derive(Debug, Clone, Copy)]
 pub struct Options {
@@ -169,7 +173,7 @@ fn become_closer(client: &Client, locks: &mut [Lock], settings: &Settings) -> Re
 fn abandon(client: &Client, source: &RedisServer, locks: &[Lock]) -> Result<()> {
     let first = &locks[0];
     // If the cluster cannot tell, nobody can complete the lock either.
-    if let Ok(all) = lock::describe(client, first.databases) {
+    if let Ok(all) = describe_locks(client, first.databases) {
         let current = all.held.iter().chain(&all.completed).find(|lock| lock.databases == first.databases);
         if current.is_some_and(|lock| lock.closer != first.closer) {
             return Err(Error::new(ErrorCode::Locked, "another process has taken it over"));
@@ -208,7 +212,7 @@ impl Watchdog {
             return None;
         }
         self.checked_at = Instant::now();
-        let held = lock::describe(client, databases).ok()?.held;
+        let held = describe_locks(client, databases).ok()?.held;
         let lock = held.iter().find(|lock| lock.databases == databases)?;
         let way_back = undo(lock)?;
         let id = lock.closer.as_ref()?.id;
@@ -388,7 +392,7 @@ impl<'a> CutOver<'a> {
         let mut last_write = 0;
         for lock in &self.locks {
             loop {
-                let held = lock::describe(self.client, lock.databases)?.held;
+                let held = describe_locks(self.client, lock.databases)?.held;
                 self.check_signals()?;
                 let current = held.iter().find(|current| current.claim.id == lock.claim.id);
                 let position = current.and_then(|current| master.position_of(current));
@@ -488,7 +492,8 @@ impl<'a> CutOver<'a> {
         if self.catch_up(Instant::now() + FINAL_TIMEOUT)? == last_write {
             Ok(())
         } else {
-            Err(conflict("something still writes to the source").hint("find it with `redis-cli monitor`"))
+            Err(conflict("something still writes to the source")
+                .hint("find it by sending MONITOR to the source"))
         }
     }
 

@@ -13,7 +13,7 @@ use crate::transfer::loader::Loader;
 use crate::transfer::lock;
 use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::{self, Imported, Selection};
-use crate::transfer::volume::copy_to_temporary_file;
+use crate::transfer::temp_file::{TempFile, cannot_keep};
 use bytes::Bytes;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek as _, SeekFrom};
@@ -96,11 +96,7 @@ impl Files {
         if metadata.is_file() {
             return Files::of_snapshot(file);
         }
-        Files::of_snapshot(copy_to_temporary_file(&file).map_err(|error| {
-            Error::new(ErrorCode::Io, "cannot copy the input to a temporary file")
-                .cause(error)
-                .hint("set TMPDIR to a directory with more free space")
-        })?)
+        Files::of_snapshot(TempFile::copy_of(file).map_err(|error| cannot_keep("the input", error))?)
     }
 
     /// Imports the files, or only checks them if there is no `client`.
@@ -286,9 +282,8 @@ impl Files {
         max_bytes: usize,
         mut visit: impl FnMut(Vec<Bytes>) -> Result<()>,
     ) -> Result<()> {
-        // Tools leave other bytes after a snapshot, such as the mark that ended its transfer.
         if !self.is_directory && !self.inputs[0].has_commands_at(start) {
-            return Ok(());
+            return check_rest(self.inputs[0].read(import, label, start)?);
         }
         for (input, start) in self.inputs.iter().zip([start].into_iter().chain(std::iter::repeat(0))) {
             let mut commands = input.read(import, label, start)?;
@@ -298,6 +293,19 @@ impl Files {
         }
         Ok(())
     }
+}
+
+/// Checks that `rest`, which follows a snapshot, is no more than padding and the mark that ended its transfer.
+fn check_rest(rest: impl BufRead) -> Result<()> {
+    const MARK_LEN: usize = 40;
+    let is_padding = |byte: &io::Result<u8>| matches!(byte, Ok(0 | b'\r' | b'\n' | b' '));
+    let mark = rest.bytes().filter(|byte| !is_padding(byte)).take(MARK_LEN + 1);
+    let mark = mark.collect::<io::Result<Vec<u8>>>().map_err(unreadable)?;
+    if [0, MARK_LEN].contains(&mark.len()) && mark.iter().all(u8::is_ascii_hexdigit) {
+        return Ok(());
+    }
+    Err(Error::new(ErrorCode::Usage, "more data follows the first snapshot")
+        .hint("import one RDB file at a time"))
 }
 
 /// Opens the files that the manifest in `dir` lists. Each line reads `file NAME seq NUMBER type b|h|i`.
@@ -358,4 +366,19 @@ fn unreadable(error: io::Error) -> Error {
     Error::new(ErrorCode::Usage, "cannot read the file")
         .cause(error)
         .hint("give an RDB file, an appendonlydir or a redis:// URL")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_padding_and_a_whole_mark_may_follow_a_snapshot() {
+        let mark = "0f".repeat(20);
+        for (rest, is_accepted) in
+            [("", true), ("\r\n\0", true), (&mark, true), (&mark[1..], false), ("SET a 1\r\n", false)]
+        {
+            assert_eq!(check_rest(rest.as_bytes()).is_ok(), is_accepted, "{rest:?}");
+        }
+    }
 }

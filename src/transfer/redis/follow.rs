@@ -15,9 +15,9 @@ use crate::cluster::provisioning::REDIS_DATABASES;
 use crate::encoding::text::{format_bytes, pluralize};
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::destination::Contents;
-use crate::transfer::lock;
 use crate::transfer::overlap::OverlapFinder;
 use crate::transfer::rdb::Selection;
+use crate::transfer::requests::describe_locks;
 use std::fs::File;
 use std::io::{self, BufReader};
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ pub fn follow(client: &Client, source: &RedisServer, import: Import<'_>, start_o
         ..import
     };
     // An import that continues another has been admitted already.
-    let is_held = lock::describe(client, earlier)?.held.iter().any(|lock| lock.overlaps(earlier));
+    let is_held = describe_locks(client, earlier)?.held.iter().any(|lock| lock.overlaps(earlier));
     if !is_held || databases != earlier {
         let contents =
             Contents { sizes: databases.iter().map(|number| (number, 0)).collect(), is_whole: false };
@@ -91,7 +91,7 @@ fn databases_to_lock(client: &Client, source: &RedisServer, selection: &Selectio
     if selection.database.is_none() {
         let needed: Vec<u8> =
             selection.into.map_or_else(|| (0..REDIS_DATABASES).collect(), |parent| vec![parent]);
-        for lock in lock::describe(client, Databases::only(needed[0]))?.held {
+        for lock in describe_locks(client, Databases::only(needed[0]))?.held {
             if needed.iter().all(|database| lock.databases.contains(*database)) {
                 return Ok(lock.databases);
             }

@@ -16,7 +16,6 @@ pub mod files;
 pub mod follow;
 pub mod replication;
 pub mod source;
-mod space;
 mod spool;
 pub mod survey;
 

@@ -4,10 +4,10 @@
 
 use super::connection::{malformed, parse_length};
 use super::source::{RedisClient, RedisServer, unreachable};
-use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::temp_file::{TempFile, cannot_keep};
 use std::fs::File;
-use std::io::{self, BufRead as _, Seek as _, Write as _};
+use std::io::{self, BufRead as _};
 
 /// The length of a replication ID, and of the mark that ends a snapshot of unknown length.
 const ID_LEN: usize = 40;
@@ -87,8 +87,7 @@ impl Link {
             }
             _ => (None, parse_length(&header, b'$').map_err(failed)?),
         };
-        let mut file = tempfile::tempfile().map_err(spool_error)?;
-        let mut length = 0;
+        let file = TempFile::new().map_err(spool_error)?;
         let mut tail = Vec::new();
         // Nothing follows the mark until the snapshot has been acknowledged.
         while remaining > 0 && mark != Some(&tail) {
@@ -98,18 +97,16 @@ impl Link {
             if count == 0 {
                 return Err(failed(io::ErrorKind::UnexpectedEof.into()));
             }
-            length += count as u64;
-            check_space(&file, length)?;
-            file.write_all(bytes).map_err(spool_error)?;
+            file.append(bytes).map_err(spool_error)?;
             tail.extend_from_slice(&bytes[count.saturating_sub(ID_LEN)..]);
             tail.drain(..tail.len().saturating_sub(ID_LEN));
             connection.input().consume(count);
             remaining -= count;
-            on_progress(length);
+            on_progress(file.length());
         }
-        file.set_len(length - mark.map_or(0, <[u8]>::len) as u64)
-            .and_then(|()| file.rewind())
-            .map_err(spool_error)?;
+        let length = file.length() - mark.map_or(0, <[u8]>::len) as u64;
+        let file = file.into_file().map_err(spool_error)?;
+        file.set_len(length).map_err(spool_error)?;
         Ok(file)
     }
 
@@ -117,6 +114,10 @@ impl Link {
     pub fn acknowledge(&mut self, offset: u64) -> io::Result<()> {
         self.session.connection.send(&["REPLCONF", "ACK", &offset.to_string()])
     }
+}
+
+pub(super) fn spool_error(error: io::Error) -> Error {
+    cannot_keep("what the source sends", error)
 }
 
 /// The error for a source that can only start over with another history.

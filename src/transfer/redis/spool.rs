@@ -5,15 +5,13 @@
 //! reconnects if the link breaks.
 
 use super::connection::IO_TIMEOUT;
-use super::replication::{Link, Request, other_history};
+use super::replication::{Link, Request, other_history, spool_error};
 use super::source::{RedisServer, unreachable};
-use super::space::{check_space, spool_error};
 use crate::error::{Error, ErrorCode, Result};
+use crate::transfer::temp_file::TempFile;
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::fs::File;
 use std::io::{self, BufRead as _, Read};
-use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,8 +29,8 @@ pub enum End {
 
 #[derive(Default)]
 struct State {
-    /// The files that have not been read to their end, each with its length.
-    segments: VecDeque<(Arc<File>, u64)>,
+    /// The files that have not been read to their end.
+    segments: VecDeque<Arc<TempFile>>,
     /// The offset after the last byte that was received, and after the last command that was applied.
     received: u64,
     applied: u64,
@@ -131,15 +129,14 @@ impl Read for Spool {
         if state.received == self.offset || matches!(state.end, Some(End::Superseded(_))) {
             return Ok(0);
         }
-        if state.segments.pop_front_if(|(_, length)| *length == self.position).is_some() {
+        if state.segments.pop_front_if(|segment| segment.length() == self.position).is_some() {
             self.position = 0;
         }
-        let Some((file, length)) = state.segments.front().cloned() else {
-            unreachable!("there are unread bytes")
-        };
+        let segment = Arc::clone(state.segments.front().expect("there are unread bytes"));
+        let count =
+            (state.received - self.offset).min(segment.length() - self.position).min(buffer.len() as u64);
         drop(state);
-        let count = (length - self.position).min(buffer.len() as u64);
-        file.read_exact_at(&mut buffer[..count as usize], self.position)?;
+        segment.reader(self.position..self.position + count).read_exact(&mut buffer[..count as usize])?;
         self.position += count;
         self.offset += count;
         Ok(count as usize)
@@ -223,26 +220,17 @@ impl Receiver {
     }
 
     fn append(&self, bytes: &[u8]) -> Result<()> {
-        let state = self.shared.state.lock();
-        let last = state.segments.back().filter(|(_, length)| *length < SEGMENT_BYTES).cloned();
-        let used = state.segments.len() as u64 * SEGMENT_BYTES;
-        drop(state);
-        let (file, start) = match last {
-            Some(last) => last,
-            None => (Arc::new(tempfile::tempfile().map_err(spool_error)?), 0),
+        let last = self.shared.state.lock().segments.back().cloned();
+        let segment = match last {
+            Some(last) if last.length() < SEGMENT_BYTES => last,
+            Some(_) | None => {
+                let segment = Arc::new(TempFile::new().map_err(spool_error)?);
+                self.shared.state.lock().segments.push_back(Arc::clone(&segment));
+                segment
+            }
         };
-        if start == 0 {
-            check_space(&file, used)?;
-        }
-        file.write_all_at(bytes, start).map_err(spool_error)?;
+        segment.append(bytes).map_err(spool_error)?;
         let state = &mut *self.shared.state.lock();
-        if start > 0
-            && let Some((_, length)) = state.segments.back_mut()
-        {
-            *length += bytes.len() as u64;
-        } else {
-            state.segments.push_back((file, bytes.len() as u64));
-        }
         state.received += bytes.len() as u64;
         if state.arrivals.back().is_none_or(|(_, at)| at.elapsed() >= Duration::from_secs(1)) {
             state.arrivals.push_back((state.received, Instant::now()));

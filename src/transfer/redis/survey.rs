@@ -6,7 +6,7 @@ use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::has_command;
 use crate::kv::types::lock::GroupLocks;
-use crate::transfer::lock;
+use crate::transfer::requests::describe_locks;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The commands with which operators and replicas manage Redis. Applications do not depend on them.
@@ -86,7 +86,7 @@ pub fn compare_clocks(client: &Client, session: &mut RedisClient) -> Result<()> 
         let info = session.info("server").ok()?;
         Some(info.get("server_time_usec")?.parse::<u64>().ok()? / 1000)
     };
-    let times = (source_time(), lock::describe(client, Databases::only(1)), source_time());
+    let times = (source_time(), describe_locks(client, Databases::only(1)), source_time());
     let (Some(before), Ok(GroupLocks { time, .. }), Some(after)) = times else { return Ok(()) };
     match before.saturating_sub(time).max(time.saturating_sub(after)) {
         ..=MAX_SKEW_MS => Ok(()),
@@ -117,6 +117,9 @@ fn evaluate(info: &BTreeMap<String, String>, is_partial: bool) -> Survey {
     }
     // The statistics do not show arguments, so these commands may be harmless.
     let has_run = |name| !field(name).is_empty() && !field(name).starts_with("calls=0,");
+    if has_run("cmdstat_object|idletime") {
+        survey.warnings.push("the source has executed OBJECT IDLETIME, which catstore refuses".to_owned());
+    }
     if is_valkey_9(info) && has_run("cmdstat_geosearchstore") {
         survey.warnings.push(
             "the source has executed GEOSEARCHSTORE, which stops a live import if it has BYPOLYGON"

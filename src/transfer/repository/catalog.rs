@@ -12,7 +12,7 @@ use super::settings::{self, Record};
 use crate::api::SlotSet;
 use crate::cluster::topology::{DatabaseToken, SavedDatabases};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::summarize;
+use crate::kv::history::replay::summarize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 

@@ -6,12 +6,12 @@
 //! deletions, each group is replayed up to each of them.
 
 use super::catalog::{Catalog, Cut, LATEST};
-use super::log_reader::{LogReader, Read};
+use super::log_reader::{FULL_PAGE_BYTES, LogReader, Read};
 use super::playback::Playback;
 use super::route::scratch_error;
 use super::window::{NeededKeys, Reader, Selection, Stretch, check_order, is_same_log};
-use crate::api::slots::database_slots;
-use crate::api::{ClusterView, KeyType, SlotSet, find_database};
+use crate::api::slots::{SlotTable, database_slots, slot};
+use crate::api::{ClusterView, Item, KeyType, SlotSet, find_database};
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::clock::wall_clock_ms;
@@ -19,11 +19,14 @@ use crate::encoding::codec::Blob;
 use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Snapshot;
-use crate::kv::dump::events::{Effect, Event, EventReader};
-use crate::kv::dump::marks::{Deletion, Doubt, DoubtCause, Marks, Since, for_each_key};
-use crate::kv::{Flush, UndoTag};
+use crate::kv::history::events::{Effect, Event, EventReader};
+use crate::kv::history::marks::{Deletion, Doubt, DoubtCause, Marks, Since, Withdrawn};
+use crate::kv::history::state::{Found, find, for_each_key};
+use crate::kv::types::undo::Guard;
+use crate::kv::{Flush, ReadUpTo, UndoTag, parse_double};
 use crate::system::random_u64;
-use indicatif::ProgressStyle;
+use crate::version::WITHDRAWALS;
+use indicatif::{ProgressBar, ProgressStyle};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -35,8 +38,6 @@ const ID_DATABASE_SHIFT: u32 = 12;
 /// How long a group may be unavailable while its log is followed, and how often it is asked meanwhile.
 const LIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const LIVE_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// A page of a live log that has at least this many bytes may have been cut short.
-const FULL_PAGE_BYTES: usize = 1 << 20;
 
 /// The writes to look at.
 #[derive(Debug, Clone, Copy)]
@@ -91,23 +92,17 @@ pub struct Changed<'a> {
     /// In its stored form.
     pub key: &'a [u8],
     pub before: &'a Snapshot,
-    pub after: After<'a>,
+    pub after: &'a Snapshot,
     /// The names of the elements, if an undo has written single ones.
     pub elements: Option<&'a [Blob]>,
-}
-
-#[derive(Clone, Copy)]
-pub enum After<'a> {
-    AsIn(&'a Snapshot),
-    /// The key was deleted at this time, in Unix milliseconds.
-    DeletedAt(u64),
-    /// The key is absent, because a flush has followed its last write.
-    Flushed,
 }
 
 /// Receives what a window has done.
 pub trait Visitor {
     fn add_change(&mut self, changed: Changed<'_>) -> Result<()>;
+    /// Receives a key as it was before it was deleted or flushed. If the window consists of deletions, `time` says
+    /// when, in Unix milliseconds.
+    fn add_removal(&mut self, key: Found<'_>, time: Option<u64>) -> Result<()>;
     /// Receives a key whose deletion is not reverted, but reported.
     fn add_doubt(&mut self, key: &[u8], doubt: Doubt) -> Result<()>;
 }
@@ -172,6 +167,7 @@ pub fn for_each_change<'a>(
         archived_until: period.end,
         owners: BTreeSet::new(),
         cursors: BTreeMap::new(),
+        withdrawing: None,
         has_gap: false,
     };
     if let Some(view) = &view {
@@ -340,9 +336,7 @@ impl<'a> Search<'a> {
             }
             let mut playback = self.play_before(stretch_of(&first_owner)?)?;
             let before = playback.snapshot()?;
-            self.marks
-                .add_flushed_keys(&before, &first_owner.slots, |key| selection.contains(key))
-                .map_err(scratch_error)?;
+            self.visit_flushed_keys(&first_owner.slots, &before, visit)?;
             for last_owner in &last_owners {
                 let shared = first_owner.slots.intersection(&last_owner.slots);
                 if self.marks.count(&shared) == 0 {
@@ -362,6 +356,35 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
+    /// Visits the keys of `slots` that a period has flushed, and has done nothing else to.
+    fn visit_flushed_keys(
+        &mut self,
+        slots: &SlotSet,
+        before: &Snapshot,
+        visit: &mut dyn Visitor,
+    ) -> Result<()> {
+        if !self.marks.has_flush(slots) {
+            return Ok(());
+        }
+        let bar = self.keys_bar("{prefix}: {pos} flushed keys");
+        for_each_key(before, slots, |found| {
+            if self.selection.contains(found.key())
+                && self.marks.add_flushed_key(found.key()).map_err(scratch_error)?
+            {
+                bar.inc(1);
+                visit.add_removal(found, None)?;
+            }
+            Ok(())
+        })?;
+        self.marks.end_flushed_keys().map_err(scratch_error)
+    }
+
+    /// A key can have any size, so even a few of them get a bar.
+    fn keys_bar(&self, template: &str) -> ProgressBar {
+        let style = ProgressStyle::with_template(template).expect("the template is valid");
+        (self.reader.progress)("comparing", u64::MAX).with_style(style)
+    }
+
     fn visit_keys(
         &self,
         slots: &SlotSet,
@@ -369,14 +392,13 @@ impl<'a> Search<'a> {
         after: &Snapshot,
         visit: &mut dyn Visitor,
     ) -> Result<()> {
-        // A key can have any size, so even a few of them get a bar.
-        let style = ProgressStyle::with_template("{prefix}: [{bar:30}] {pos} of {len} keys, {eta} left");
-        let bar =
-            (self.reader.progress)("comparing", u64::MAX).with_style(style.expect("the template is valid"));
+        let bar = self.keys_bar("{prefix}: [{bar:30}] {pos} of {len} keys, {eta} left");
         bar.set_length(self.marks.count(slots));
         self.marks.for_each(slots, |key, is_flushed| {
             bar.inc(1);
-            let after = if is_flushed { After::Flushed } else { After::AsIn(after) };
+            if is_flushed {
+                return find(before, key, |found| visit.add_removal(found, None)).map(drop);
+            }
             visit.add_change(Changed { key, before, after, elements: None })
         })
     }
@@ -483,31 +505,28 @@ impl<'a> Search<'a> {
     ) -> Result<()> {
         // A flush comes before any other write to its database in an entry, so what follows deletes only new keys.
         for flush in deletions.flushes.iter().take(1) {
-            for_each_key(before, &flush.emptied_slots(), |key, key_type| {
-                if !self.selection.contains(key) {
-                    return Ok(());
+            for_each_key(before, &flush.emptied_slots(), |found| {
+                let deletion = Deletion { key_type: found.key_type(), time, doubt: None };
+                if self.selection.contains(found.key())
+                    && self
+                        .marks
+                        .add_flush_as_deletion(found.key(), flush.version, deletion)
+                        .map_err(scratch_error)?
+                {
+                    visit.add_removal(found, Some(time))?;
                 }
-                self.add_deletion(key, flush.version, Deletion { key_type, time, doubt: None }, before, visit)
+                Ok(())
             })?;
+            self.marks.end_flushed_keys().map_err(scratch_error)?;
         }
         for DeletedKey { key, key_type, version, doubt } in deletions.keys {
-            self.add_deletion(&key, version, Deletion { key_type, time, doubt }, before, visit)?;
-        }
-        Ok(())
-    }
-
-    /// Records the deletion of `key` at `version`, and visits it if it is the one that undo would revert.
-    fn add_deletion(
-        &mut self,
-        key: &[u8],
-        version: u64,
-        deletion: Deletion,
-        before: &Snapshot,
-        visit: &mut dyn Visitor,
-    ) -> Result<()> {
-        let after = After::DeletedAt(deletion.time);
-        if self.marks.add_deletion(key, version, deletion).map_err(scratch_error)? {
-            visit.add_change(Changed { key, before, after, elements: None })?;
+            if self
+                .marks
+                .add_deletion(&key, version, Deletion { key_type, time, doubt })
+                .map_err(scratch_error)?
+            {
+                find(before, &key, |found| visit.add_removal(found, Some(time)))?;
+            }
         }
         Ok(())
     }
@@ -576,12 +595,7 @@ impl<'a> Search<'a> {
             let [before, after] = playback.step(payload)?;
             for key in std::mem::take(&mut keys) {
                 let elements = elements.get(&key).map(Vec::as_slice);
-                visit.add_change(Changed {
-                    key: &key,
-                    before: &before,
-                    after: After::AsIn(&after),
-                    elements,
-                })?;
+                visit.add_change(Changed { key: &key, before: &before, after: &after, elements })?;
             }
             Ok(())
         })
@@ -610,6 +624,8 @@ pub struct Later<'a> {
     archived_until: u64,
     owners: BTreeSet<u32>,
     cursors: BTreeMap<u32, Cursor>,
+    /// The owners of the slots at the last [`Later::catch_up`], if their logs have withdrawals.
+    withdrawing: Option<SlotTable>,
     has_gap: bool,
 }
 
@@ -635,6 +651,32 @@ impl Later<'_> {
         self.marks.is_undone(key, name)
     }
 
+    /// Returns whether a client has asked to remove the element `item` of `key`, up to the last [`Later::catch_up`].
+    pub fn is_withdrawn(&self, key: &[u8], item: &Item) -> Result<bool> {
+        let since = self.since(key)?;
+        if since.withdrawn != Withdrawn::SomeElements {
+            return Ok(since.withdrawn == Withdrawn::Everything);
+        }
+        let (name, score) = match item {
+            Item::Scored { member, score } => (member, parse_double(score.as_bytes())),
+            Item::Value(name) | Item::Field { field: name, .. } => (name, None),
+            _ => return Ok(false),
+        };
+        self.marks.is_withdrawn(key, &name.0, score).map_err(scratch_error)
+    }
+
+    /// Makes `guard` also respect what clients withdraw after the last [`Later::catch_up`].
+    pub fn unless_withdrawn(&self, key: &[u8], guard: Guard) -> Guard {
+        let group = self.withdrawing.as_ref().and_then(|slots| slots.owner(slot(key)));
+        match group.and_then(|group| self.cursors.get_key_value(&group)) {
+            Some((&group, Cursor { log, events })) if !self.has_gap => Guard::Unwithdrawn(
+                Box::new(guard),
+                ReadUpTo { group, index: log.last, version: events.version },
+            ),
+            _ => guard,
+        }
+    }
+
     /// Returns the tag for an undo that has not written anything yet.
     pub fn begin_run(&mut self) -> Result<UndoTag> {
         let id = make_id(self.archived_until, self.selection.database, random_u64()?);
@@ -654,6 +696,7 @@ impl Later<'_> {
         loop {
             let view = client.cluster()?;
             self.check_database(&view)?;
+            self.withdrawing = (view.cluster_version >= WITHDRAWALS).then(|| view.slots.clone());
             if self.has_gap {
                 return Ok(());
             }
@@ -794,6 +837,16 @@ impl Later<'_> {
                 let is_reverted = matches!(self.window, Window::Run(id) if id == undo.id);
                 if self.selection.contains(&key) && !is_reverted {
                     self.marks.add_undone_element(undo, &key, &name);
+                }
+            }
+            Event::Withdrawn(withdrawal) => {
+                // Within a period, it may be a part of the mistake.
+                let is_early = match self.window {
+                    Window::Period { to, .. } | Window::Deletions { to, .. } => withdrawal.time < to,
+                    Window::Flush(_) | Window::Run(_) => false,
+                };
+                if !is_early {
+                    self.marks.add_withdrawal(&withdrawal).map_err(scratch_error)?;
                 }
             }
             Event::Key(_) | Event::LibrariesChanged(_) | Event::Control(_) | Event::Commit(_) => {}

@@ -4,7 +4,7 @@ use super::changes::{Omissions, make_id};
 use super::window::{Owners, Reader, Subject};
 use crate::api::slots::{slots_in, split_database};
 use crate::error::Result;
-use crate::kv::dump::events::{Effect, Event, KeyEvent};
+use crate::kv::history::events::{Effect, Event, KeyEvent};
 use crate::kv::{Flush, FlushCause};
 use foldhash::HashMap;
 use serde::Serialize;
@@ -193,7 +193,7 @@ impl Chart {
             }
             Event::Control(row) => owners.follow(row)?,
             Event::Commit(time) => self.commit(time),
-            Event::Key(_) | Event::UndoneElement { .. } => {}
+            Event::Key(_) | Event::UndoneElement { .. } | Event::Withdrawn(_) => {}
         }
         Ok(())
     }

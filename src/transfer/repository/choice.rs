@@ -2,7 +2,7 @@
 //! for each choice.
 
 use super::branches::{ArchiverSession, Inventory};
-use super::catalog::{Catalog, Cut, LATEST, assign, plan};
+use super::catalog::{Catalog, Chain, Cut, LATEST, assign, plan};
 use super::format::{Cause, TimelineId};
 use super::objects::Objects;
 use crate::api::SlotSet;
@@ -92,12 +92,10 @@ impl Catalog {
         if time == LATEST && !self.is_chosen {
             self.check_no_loss(wanted)?;
         }
-        let mut chains = self.chains();
-        chains.sort_by_cached_key(|chain| Reverse(chain.crossing(time).map(|found| found.step)));
         // An earlier state must not pass for the latest.
         let is_whole =
             |cuts: &Vec<Cut<'_>>| time != LATEST || cuts.iter().all(|cut| self.ends_with(&cut.chain));
-        plan(&chains, time, wanted).filter(is_whole).ok_or_else(|| {
+        plan(&self.chains_for(time), time, wanted).filter(is_whole).ok_or_else(|| {
             let code = if self.problems.is_empty() { ErrorCode::Conflict } else { ErrorCode::Corrupt };
             let subject =
                 if time == LATEST { "the latest state of every group".to_owned() } else { format_time(time) };
@@ -116,9 +114,16 @@ impl Catalog {
         })
     }
 
+    /// [`plan`] takes a group's last chain, so one whose clock ran through `time` follows one that jumped over it.
+    fn chains_for(&self, time: u64) -> Vec<Chain<'_>> {
+        let mut chains = self.chains();
+        chains.sort_by_cached_key(|chain| Reverse(chain.crossing(time).map(|found| found.step)));
+        chains
+    }
+
     /// Returns the slots that `group` had at `time`, or `None` if it had none, or no chain of it covers that time.
     pub fn slots_of_group(&self, group: u32, time: u64) -> Option<SlotSet> {
-        let (cuts, _) = assign(&self.chains(), time, &SlotSet::all());
+        let (cuts, _) = assign(&self.chains_for(time), time, &SlotSet::all());
         cuts.into_iter().find(|cut| cut.chain.timeline.group == group).map(|cut| cut.slots)
     }
 

@@ -6,7 +6,7 @@ use super::objects::{MAX_OBJECT_BYTES, damaged};
 use crate::api::{JsonBytes, SlotSet};
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{BaseRange, all_rows};
+use crate::kv::history::replay::{BaseRange, all_rows};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -5,9 +5,9 @@ use super::window::{Owners, Reader, Stretch, Subject};
 use crate::api::slots::{slot, split_database};
 use crate::api::{SlotSet, SlotSpan};
 use crate::error::Result;
-use crate::kv::dump::describe::describe_change;
-use crate::kv::dump::events::{Effect, Event};
-use crate::kv::dump::replay::DatabaseRows;
+use crate::kv::history::describe::describe_change;
+use crate::kv::history::events::{Effect, Event};
+use crate::kv::history::replay::DatabaseRows;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -145,7 +145,11 @@ fn find_revisions(
                 after = index;
             }
             Event::Control(row) => owners.follow(row)?,
-            Event::Key(_) | Event::Flush(_) | Event::UndoneElement { .. } | Event::LibrariesChanged(_) => {}
+            Event::Key(_)
+            | Event::Flush(_)
+            | Event::Withdrawn(_)
+            | Event::UndoneElement { .. }
+            | Event::LibrariesChanged(_) => {}
         }
         Ok(())
     })

@@ -5,9 +5,12 @@ use crate::api::GroupView;
 use crate::client::Client;
 use crate::encoding::codec::{self, Blob};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{ArchiveRequest, LogPage};
+use crate::kv::history::replay::{ArchiveRequest, LogPage};
 use std::time::{Duration, Instant};
 
+/// A page of this many bytes may have been cut short. So may one smaller page, before a large entry,
+/// but not two in a row.
+pub(super) const FULL_PAGE_BYTES: usize = 1 << 20;
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// After this long without a reply, the group could have been restarted from older disks.
 const MAX_UNCHECKED: Duration = Duration::from_secs(1);

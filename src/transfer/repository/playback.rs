@@ -5,7 +5,7 @@ use super::route::{ChainReader, Footprint, Sink, scratch_error};
 use super::window::{Stretch, is_same_log};
 use crate::error::Result;
 use crate::kv::Snapshot;
-use crate::kv::dump::replay::{BaseRange, DatabaseRows, Missing, Replay};
+use crate::kv::history::replay::{BaseRange, DatabaseRows, Missing, Replay};
 
 /// Its snapshots must not outlive it.
 pub(super) struct Playback<'a> {

@@ -12,7 +12,7 @@ use crate::encoding::text::format_time;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Snapshot;
 use crate::kv::dump::export::{ExportPosition, read_batch, read_catalog};
-use crate::kv::dump::replay::{Replay, summarize};
+use crate::kv::history::replay::{Replay, summarize};
 use crate::kv::rdb::dump_libraries;
 use crate::transfer::backup::ValueCheck;
 use crate::transfer::destination::Contents;

@@ -5,7 +5,7 @@ use super::format::{PartChoice, newer_format};
 use super::objects::Objects;
 use crate::encoding::text::{format_bytes, format_time};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{BaseRange, Replay, all_rows, summarize};
+use crate::kv::history::replay::{BaseRange, Replay, all_rows, summarize};
 use crate::transfer::volume::free_bytes;
 use crate::version::NEWEST_VERSION;
 use indicatif::ProgressBar;
@@ -24,7 +24,7 @@ impl<'a> Route<'a> {
     }
 }
 
-/// Returns the last entry of `chain` with a time before the one that reaches `time`, or else the index of its base.
+/// Returns the last commit of `chain` before its clock reaches `time`, or else the index of its base.
 pub(super) fn last_before(objects: &Objects, chain: &Chain<'_>, time: u64) -> Result<u64> {
     if chain.base.version > NEWEST_VERSION {
         return Err(newer_format());
@@ -35,6 +35,7 @@ pub(super) fn last_before(objects: &Objects, chain: &Chain<'_>, time: u64) -> Re
         let entries = segment.decode(chain.timeline, &objects.get(&segment.path(chain.timeline))?)?.entries;
         let times = entries.iter().map(|payload| Ok(summarize(payload)?.time.unwrap_or(0)));
         let mut times = times.collect::<Result<Vec<u64>>>()?;
+        // Only the last candidate can have later entries.
         if let Some(found) = end.take().and_then(|end| crossing(end.previous, times.iter().copied(), time)) {
             times.truncate(found.position);
         }

@@ -7,6 +7,7 @@
 //! written, so the next one skips it.
 
 mod decision;
+mod draft;
 pub mod pass;
 pub mod plan;
 pub mod report;

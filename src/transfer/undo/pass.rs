@@ -1,7 +1,13 @@
 //! Compares a plan with the cluster, one batch of keys at a time, and makes the conditional writes.
+//!
+//! A few threads take turns, each with a batch. One gives up its turn only while it waits for writes of whole keys, so
+//! the next batch is prepared while the cluster works.
 
 use super::decision::{Decision, Now, State, decide, decide_deadline, effective_deadline};
-use super::plan::{BATCH_KEYS, ElementChange, Filter, KeyChange, Plan, element_name, has_named_elements};
+use super::draft;
+use super::plan::{
+    BATCH_KEYS, CONCURRENT_BATCHES, ElementChange, Filter, KeyChange, Plan, element_name, has_named_elements,
+};
 use super::report::{Effect, KeyReport, Report};
 use crate::api::{Item, KeyType};
 use crate::client::Client;
@@ -9,15 +15,17 @@ use crate::clock::wall_clock_ms;
 use crate::encoding::text::{excerpt, format_bytes, format_time, pluralize};
 use crate::error::Result;
 use crate::kv::UndoTag;
-use crate::kv::dump::Fragment;
-use crate::kv::dump::marks::{DoubtCause, Since};
+use crate::kv::history::marks::{Doubt, DoubtCause, Repair, Since, Withdrawn};
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::items::Element;
 use crate::kv::types::undo::{ElementState, Guard, KeyState};
+use crate::parallel::parallel_map;
 use crate::transfer::conditional::{Action, Write, WriteOutcome, Writer, read_elements, read_keys};
 use crate::transfer::repository::changes::{Later, Omissions, Window};
 use crate::transfer::repository::window::{Reader, Selection};
 use indicatif::ProgressBar;
-use std::collections::BTreeMap;
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::{BTreeMap, HashSet};
 
 /// These bound the memory of a batch, and the time between its reads and its writes.
 const BATCH_BYTES: u64 = 4 << 20;
@@ -26,6 +34,9 @@ const BATCH_ELEMENTS: usize = 2000;
 const MAX_ATTEMPTS: usize = 8;
 /// A merge is one transaction, and no cluster accepts a larger one by default.
 const MAX_MERGE_BYTES: usize = 256 << 20;
+
+/// The conflict of an element that a client has asked to remove.
+const WITHDRAWN: &str = "removed again since";
 
 /// An undo whose window has been replayed.
 pub struct Undo<'a> {
@@ -47,7 +58,7 @@ impl<'a> Undo<'a> {
         window: Window,
         filter: Filter,
     ) -> Result<Undo<'a>> {
-        let (plan, later) = Plan::build(reader, selection, window, filter)?;
+        let (plan, later) = draft::build(reader, selection, window, filter)?;
         Ok(Undo { client, plan, later })
     }
 
@@ -69,33 +80,49 @@ impl<'a> Undo<'a> {
     pub fn run(&mut self, writer: Option<Writer<'_>>, merges: bool, bar: ProgressBar) -> Result<Report> {
         bar.set_length(self.plan.keys);
         self.later.catch_up()?;
-        let mut pass = Pass {
-            client: self.client,
-            plan: &self.plan,
-            later: &mut self.later,
-            writer,
-            merges,
-            tasks: Vec::new(),
-            elements: Vec::new(),
-            element_bytes: 0,
-            writes: Vec::new(),
-            report: Report::default(),
-        };
-        let mut batch = Vec::new();
-        let mut bytes = 0;
-        for change in self.plan.changes() {
-            let change = change?;
-            if batch.len() == BATCH_KEYS || bytes + change.value_bytes() > BATCH_BYTES {
-                pass.settle(std::mem::take(&mut batch))?;
-                bar.set_position(pass.report.selected);
-                bytes = 0;
-            }
-            bytes += change.value_bytes();
-            batch.push(change);
+        let Undo { client, plan, later } = self;
+        let shared =
+            Mutex::new(Shared { later, changes: Some(Box::new(plan.changes())), report: Report::default() });
+        let threads = vec![(); if writer.is_some() { CONCURRENT_BATCHES } else { 1 }];
+        let results = parallel_map(&threads, |()| {
+            let mut pass = Pass {
+                client,
+                plan,
+                shared: shared.lock(),
+                writer: writer.as_ref().map(Writer::sibling),
+                merges,
+                tasks: Vec::new(),
+                elements: Vec::new(),
+                element_bytes: 0,
+                writes: Vec::new(),
+            };
+            // A failure stops the other threads too.
+            pass.settle_all(&bar).inspect_err(|_| pass.shared.changes = None)
+        });
+        results.into_iter().collect::<Result<()>>()?;
+
+        let mut report = shared.into_inner().report;
+        for doubt in plan.doubts() {
+            let (key, doubt) = doubt?;
+            report.add(&key, report_doubt(doubt));
         }
-        pass.settle(batch)?;
-        Ok(pass.report)
+        Ok(report)
     }
+}
+
+/// What the threads of a pass use in turn.
+struct Shared<'p, 'l> {
+    later: &'p mut Later<'l>,
+    /// The changes that no thread has taken yet, or `None` after a failure.
+    changes: Option<Box<dyn Iterator<Item = Result<KeyChange>> + Send + 'p>>,
+    report: Report,
+}
+
+/// What a thread does with its turn while it waits for the cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Turn {
+    Keep,
+    GiveUp,
 }
 
 /// The progress with one key of the batch.
@@ -126,10 +153,10 @@ struct PendingElement {
     change: ElementChange,
 }
 
-struct Pass<'p, 'l, 'w> {
+struct Pass<'s, 'p, 'l, 'w> {
     client: &'p Client,
     plan: &'p Plan,
-    later: &'p mut Later<'l>,
+    shared: MutexGuard<'s, Shared<'p, 'l>>,
     writer: Option<Writer<'w>>,
     merges: bool,
     tasks: Vec<Task>,
@@ -137,27 +164,39 @@ struct Pass<'p, 'l, 'w> {
     element_bytes: u64,
     /// The writes that have been decided, in order.
     writes: Vec<(Write<'p>, Note)>,
-    report: Report,
 }
 
-impl Pass<'_, '_, '_> {
+impl Pass<'_, '_, '_, '_> {
+    /// Takes batches and finishes them, until none is left.
+    fn settle_all(&mut self, bar: &ProgressBar) -> Result<()> {
+        loop {
+            let mut batch = Vec::new();
+            let mut bytes = 0;
+            while batch.len() < BATCH_KEYS
+                && bytes < BATCH_BYTES
+                && let Some(change) = self.shared.changes.as_mut().and_then(Iterator::next).transpose()?
+            {
+                bytes += change.value_bytes();
+                batch.push(change);
+            }
+            if batch.is_empty() {
+                return Ok(());
+            }
+            self.settle(batch)?;
+            bar.set_position(self.shared.report.selected);
+        }
+    }
+
     /// Finishes the keys of `batch`.
     fn settle(&mut self, batch: Vec<KeyChange>) -> Result<()> {
         self.tasks.resize_with(batch.len(), Task::default);
-        let mut open = Vec::new();
-        for (index, (change, task)) in batch.iter().zip(&mut self.tasks).enumerate() {
-            let known = change.before.as_ref().or(change.after.as_ref()).map(|key| key.state.key_type);
-            task.report.key_type = change.doubt.map(|doubt| doubt.key_type).or(known).unwrap_or_default();
-            task.report.deleted_at = change.deleted_at;
-            let had_contents =
-                change.doubt.map_or(change.before.is_some(), |doubt| doubt.cause != DoubtCause::Emptied);
-            task.report.is_queue =
-                had_contents && matches!(task.report.key_type, KeyType::List | KeyType::Stream);
-            match change.doubt {
-                Some(doubt) => task.report.add_conflict(None, describe_doubt(doubt.cause)),
-                None => open.push(index),
-            }
+        for (change, Task { report, .. }) in batch.iter().zip(&mut self.tasks) {
+            let known = change.before.as_ref().or(change.after.as_ref());
+            report.key_type = known.map(|key| key.state.key_type).unwrap_or_default();
+            report.deleted_at = change.deleted_at;
+            report.is_queue = change.before.is_some() && may_be_queue(report.key_type);
         }
+        let mut open = Vec::from_iter(0..batch.len());
         for _ in 0..MAX_ATTEMPTS {
             if open.is_empty() {
                 break;
@@ -166,15 +205,14 @@ impl Pass<'_, '_, '_> {
             open.retain(|task| self.tasks[*task].is_outdated);
         }
         for (change, mut task) in batch.iter().zip(self.tasks.drain(..)) {
+            // These reasons say more than those of single elements.
             if task.is_replaced && task.report.write.is_some() {
-                task.report.conflict = None;
-                task.report.conflicts = 0;
                 task.report
-                    .add_conflict(None, "replaced during the undo, and may have got some earlier elements");
+                    .replace_conflicts("replaced during the undo, and may have got some earlier elements");
             } else if task.is_outdated {
-                task.report.add_conflict(None, "keeps changing");
+                task.report.replace_conflicts("keeps changing");
             }
-            self.report.add(&change.key, task.report);
+            self.shared.report.add(&change.key, task.report);
         }
         Ok(())
     }
@@ -185,7 +223,7 @@ impl Pass<'_, '_, '_> {
         let mut positions = Vec::new();
         for (position, &task) in open.iter().enumerate() {
             let is_known = batch[task].after.is_none() && !self.tasks[task].is_outdated;
-            if !is_known || self.later.since(&batch[task].key)?.is_written {
+            if !is_known || self.shared.later.since(&batch[task].key)?.is_written {
                 positions.push(position);
             }
         }
@@ -197,18 +235,20 @@ impl Pass<'_, '_, '_> {
 
         // The log is read after the keys, so that it has every deletion and creation that they show.
         if self.writer.is_some() || !keys.is_empty() {
-            self.later.catch_up()?;
+            self.shared.later.catch_up()?;
         }
         for (position, &index) in open.iter().enumerate() {
             let task = &mut self.tasks[index];
-            task.since = self.later.since(&batch[index].key)?;
+            task.since = self.shared.later.since(&batch[index].key)?;
             // Without the log, only its version shows that a key has not been replaced.
-            if self.later.has_gap() {
+            if self.shared.later.has_gap() {
                 let version = batch[index].after.as_ref().map(|after| after.state.version);
                 task.since.is_recreated |= states[position].is_some_and(|now| Some(now.version) != version);
             }
             // A merge repairs a deletion, but not what has spoiled the successor.
-            task.since.is_repaired |= task.since.is_merged && batch[index].after.is_none();
+            if task.since.repair == Repair::Merged && batch[index].after.is_none() {
+                task.since.repair = Repair::PutBack;
+            }
             task.is_outdated = task.since.is_written && positions.binary_search(&position).is_err();
             // The conflicts of an earlier attempt are found again.
             task.report.conflict = None;
@@ -227,14 +267,14 @@ impl Pass<'_, '_, '_> {
         for (&task, now) in open.iter().zip(states) {
             let change = &batch[task];
             let Task { since, is_outdated, ref mut report, .. } = self.tasks[task];
-            report.is_repaired = since.is_repaired;
-            if is_outdated || since.is_repaired {
+            report.is_repaired = since.repair == Repair::PutBack;
+            if is_outdated || report.is_repaired {
                 continue;
             }
             if let Some(now) = now
                 && let Some(deadline) = self.decide_collection(change, now, since, time)
             {
-                self.queue_key(task, change, Some(now), Guard::Deadline(now.expires_at_ms), deadline);
+                self.queue_key(task, change, Some(now), Guard::Deadline(now.expires_at_ms), deadline)?;
                 collections.push((task, now.key_type));
                 continue;
             }
@@ -253,9 +293,10 @@ impl Pass<'_, '_, '_> {
                     _ => {}
                 }
             }
-            self.queue_key(task, change, now, now.as_ref().map_or(Guard::Absent, Guard::of), decision);
+            self.queue_key(task, change, now, now.as_ref().map_or(Guard::Absent, Guard::of), decision)?;
         }
-        self.write()?;
+        // The transactions of one key must stay close together in the log, for an undo of this undo.
+        self.write(if merges.is_empty() && collections.is_empty() { Turn::GiveUp } else { Turn::Keep })?;
         for task in merges {
             self.merge(task, &batch[task])?;
         }
@@ -273,10 +314,10 @@ impl Pass<'_, '_, '_> {
         if self.writer.is_none() || keys.is_empty() {
             return Ok(());
         }
-        self.later.catch_up()?;
+        self.shared.later.catch_up()?;
         for (index, key) in keys {
             let task = &mut self.tasks[index];
-            let since = self.later.since(key)?;
+            let since = self.shared.later.since(key)?;
             if since.is_recreated && !task.since.is_recreated || since.is_deleted && !task.since.is_deleted {
                 task.is_outdated = true;
                 task.is_replaced = true;
@@ -357,6 +398,9 @@ impl Pass<'_, '_, '_> {
                 match now {
                     Some(now) if now.digest == before.digest => {}
                     Some(_) => report.add_conflict(Some(excerpt(name)), "has another value since"),
+                    None if self.shared.later.is_withdrawn(&change.key, item)? => {
+                        report.add_conflict(Some(excerpt(name)), WITHDRAWN)
+                    }
                     None => {
                         bytes += item.size();
                         names.push(name.to_vec().into());
@@ -376,10 +420,10 @@ impl Pass<'_, '_, '_> {
         let note = Note { task, effect: Effect::Revert, element: None, detail, bytes: bytes as u64 };
         let guard = Guard::Lacks(info.key_type, names);
         self.writes.push((
-            Write { key: change.key.clone(), guard, action: Action::PutElements(info.key_type, missing) },
+            Write { key: change.key.to_vec(), guard, action: Action::PutElements(info.key_type, missing) },
             note,
         ));
-        self.write()
+        self.write(Turn::Keep)
     }
 
     fn queue_key(
@@ -389,22 +433,34 @@ impl Pass<'_, '_, '_> {
         now: Option<KeyState>,
         guard: Guard,
         decision: Decision,
-    ) {
+    ) -> Result<()> {
+        let (withdrawn, has_rest) = match decision {
+            Decision::Put(_) => self.find_withdrawn(task, change)?,
+            _ => (HashSet::new(), true),
+        };
         let Task { report, since, .. } = &mut self.tasks[task];
         let mut note = Note { task, effect: Effect::Revert, element: None, detail: String::new(), bytes: 0 };
         let action = match decision {
-            Decision::Keep => return,
+            Decision::Keep => return Ok(()),
+            Decision::Put(_) if !has_rest => return Ok(()),
             Decision::Conflict => {
-                return report.add_conflict(
-                    None,
-                    reason(change.after.is_some() && !since.is_recreated, now.is_some()),
-                );
+                report
+                    .add_conflict(None, reason(change.after.is_some() && !since.is_recreated, now.is_some()));
+                return Ok(());
             }
             Decision::Put(expires_at_ms) => {
                 let Some((info, fragments)) = self.plan.earlier_value(change) else {
-                    return report
-                        .add_conflict(None, "removed since, and only some of its elements are selected");
+                    report.add_conflict(None, "removed since, and only some of its elements are selected");
+                    return Ok(());
                 };
+                let fragments = Box::new(fragments.map(move |mut fragment| {
+                    if let Ok(Fragment::Items(items)) = &mut fragment {
+                        items.retain(|Element(item)| {
+                            element_name(item).is_none_or(|name| !withdrawn.contains(name))
+                        });
+                    }
+                    fragment
+                }));
                 if now.is_none() {
                     note.effect = Effect::Restore;
                 }
@@ -423,7 +479,32 @@ impl Pass<'_, '_, '_> {
                 Action::Delete
             }
         };
-        self.writes.push((Write { key: change.key.clone(), guard, action }, note));
+        self.writes.push((Write { key: change.key.to_vec(), guard, action }, note));
+        Ok(())
+    }
+
+    /// Reports and returns the elements of the earlier value that a client has asked to remove since. Also returns
+    /// whether it has others.
+    fn find_withdrawn(&mut self, task: usize, change: &KeyChange) -> Result<(HashSet<Vec<u8>>, bool)> {
+        let Task { report, since, .. } = &mut self.tasks[task];
+        let mut withdrawn = HashSet::new();
+        let mut has_rest = false;
+        let value =
+            if since.withdrawn == Withdrawn::Nothing { None } else { self.plan.earlier_value(change) };
+        for fragment in value.into_iter().flat_map(|(_, fragments)| fragments) {
+            let Fragment::Items(items) = fragment? else { continue };
+            for Element(item) in &items {
+                let Some(name) = element_name(item) else { continue };
+                if self.shared.later.is_withdrawn(&change.key, item)? {
+                    report.add_conflict(Some(excerpt(name)), WITHDRAWN);
+                    withdrawn.insert(name.to_vec());
+                } else {
+                    has_rest = true;
+                }
+            }
+        }
+        has_rest |= withdrawn.is_empty();
+        Ok((withdrawn, has_rest))
     }
 
     fn queue_elements(&mut self, task: usize, key: &KeyChange, key_type: KeyType) -> Result<()> {
@@ -438,7 +519,7 @@ impl Pass<'_, '_, '_> {
                     continue;
                 }
                 self.element_bytes += (key.key.len() + change.size()) as u64;
-                self.elements.push(PendingElement { task, key: key.key.clone(), key_type, change });
+                self.elements.push(PendingElement { task, key: key.key.to_vec(), key_type, change });
                 if self.elements.len() >= BATCH_ELEMENTS || self.element_bytes >= BATCH_BYTES {
                     self.revert_elements()?;
                 }
@@ -462,12 +543,16 @@ impl Pass<'_, '_, '_> {
                 continue;
             }
             // A worker may have taken a job that an interrupted undo had put back.
-            if since.is_touched && self.later.is_undone(&key, &change.name) {
+            if since.is_touched && self.shared.later.is_undone(&key, &change.name) {
                 self.tasks[task].report.is_repaired = true;
                 continue;
             }
             // The log does not say whether a field has reached the deadline of the window, or was removed before that.
-            let absent = if since.is_touched && change.after.is_some() { Now::Removed } else { Now::Absent };
+            let mut is_removed = since.is_touched && change.after.is_some();
+            if let Some(Element(item)) = &change.before {
+                is_removed |= self.shared.later.is_withdrawn(&key, item)?;
+            }
+            let absent = if is_removed { Now::Removed } else { Now::Absent };
             let now = state.map_or(absent, |state| {
                 let after = change.after.and_then(|after| after.expires_at_ms);
                 Now::Present(State {
@@ -509,12 +594,20 @@ impl Pass<'_, '_, '_> {
             let guard = Guard::Element { key_type, name: change.name.into(), state };
             self.writes.push((Write { key, guard, action }, note));
         }
-        self.write()
+        self.write(Turn::Keep)
     }
 
-    fn write(&mut self) -> Result<()> {
-        let (writes, notes): (Vec<_>, Vec<_>) = self.writes.drain(..).unzip();
+    fn write(&mut self, turn: Turn) -> Result<()> {
+        let (mut writes, notes): (Vec<_>, Vec<_>) = self.writes.drain(..).unzip();
+        for Write { key, guard, action } in &mut writes {
+            if let Action::Put { .. } | Action::PutElements(..) = action {
+                *guard = self.shared.later.unless_withdrawn(key, std::mem::replace(guard, Guard::Absent));
+            }
+        }
         let outcomes = match &mut self.writer {
+            Some(writer) if turn == Turn::GiveUp => {
+                MutexGuard::unlocked(&mut self.shared, || writer.apply(writes))?
+            }
             Some(writer) => writer.apply(writes)?,
             None => writes.iter().map(|_| WriteOutcome::Written).collect(),
         };
@@ -547,12 +640,20 @@ fn can_merge(change: &KeyChange, now: Option<KeyState>, since: Since) -> bool {
     is_mergeable && has_named_elements(before) && !since.is_deleted
 }
 
-fn describe_doubt(cause: DoubtCause) -> &'static str {
-    match cause {
+fn may_be_queue(key_type: KeyType) -> bool {
+    matches!(key_type, KeyType::List | KeyType::Stream)
+}
+
+fn report_doubt(Doubt { cause, key_type, time }: Doubt) -> KeyReport {
+    let is_queue = cause != DoubtCause::Emptied && may_be_queue(key_type);
+    let mut report = KeyReport { key_type, deleted_at: Some(time), is_queue, ..KeyReport::default() };
+    let reason = match cause {
         DoubtCause::Emptied => "emptied of its elements",
         DoubtCause::CreatedInWindow => "created and deleted in the period",
         DoubtCause::WrittenInSameEntry => "written and deleted in the same instant",
-    }
+    };
+    report.add_conflict(None, reason);
+    report
 }
 
 /// Returns the reason for a conflict.
@@ -561,7 +662,7 @@ fn reason(existed_after: bool, exists_now: bool) -> &'static str {
         (true, true) => "changed since",
         (true, false) => "removed since",
         (false, true) => "created again since",
-        (false, false) => "may have been created and removed again since",
+        (false, false) => "may have been removed again since",
     }
 }
 

@@ -1,23 +1,31 @@
 //! The selected changes of a window, with everything that is needed to revert them. A plan is on disk, and
-//! does not depend on the present state of the cluster.
+//! does not depend on the present state of the cluster. A [`draft`](super::draft) writes it.
+//!
+//! Suppose that a window has deleted the string `a`, and has changed one of the thousand fields of the hash `h`:
+//!
+//! | Key | `before` | `after` | [`Method`] | [`EarlierValue`] |
+//! |---|---|---|---|---|
+//! | `a` | its digest and its deadline | nothing | `WholeKey` | its bytes |
+//! | `h` | the same | the same | `ByElement`, with the old field and the digest of the new one | not needed |
+//!
+//! The digests tell a [pass](super::pass) whether a key is still as the window has left it. Because `h` is reverted by
+//! element, a client may have changed its other fields since.
 
-use super::decision::{State, differ};
+use super::decision::State;
 use super::spool::{Extent, Spool};
 use crate::api::{Item, KeyType};
 use crate::encoding::codec::Blob;
 use crate::error::Result;
-use crate::kv::Snapshot;
-use crate::kv::dump::marks::Doubt;
-use crate::kv::dump::state::{Fragments, element, fragments, key_state};
-use crate::kv::dump::{Fragment, KeyInfo};
+use crate::kv::dump::KeyInfo;
+use crate::kv::history::marks::Doubt;
+use crate::kv::types::cursor::Fragment;
 use crate::kv::types::items::Element;
 use crate::kv::types::undo::{ElementState, KeyState};
-use crate::transfer::repository::changes::{After, Changed, Later, Visitor, Window, for_each_change};
-use crate::transfer::repository::window::{Reader, Selection};
+use crate::transfer::conditional::Fragments;
 use serde::{Deserialize, Serialize};
-use std::collections::VecDeque;
 
-/// An undo finishes this many keys at most before it starts on others.
+/// A pass works on this many batches of this many keys at a time.
+pub const CONCURRENT_BATCHES: usize = 3;
 pub const BATCH_KEYS: usize = 1000;
 
 /// What a window has done to a key or to an element.
@@ -38,7 +46,7 @@ pub struct Filter {
 }
 
 impl Filter {
-    fn admits(&self, existed_before: bool, existed_after: bool) -> bool {
+    pub(super) fn admits(&self, existed_before: bool, existed_after: bool) -> bool {
         let kind = match (existed_before, existed_after) {
             (false, false) => return false,
             (false, true) => Kind::Created,
@@ -54,33 +62,53 @@ impl Filter {
 pub struct PastKey {
     pub state: KeyState,
     /// An [`ElementState`] for each field with a TTL.
-    expiring_fields: Extent,
+    pub(super) expiring_fields: Extent,
 }
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+/// A key that differs between the ends of the window. It exists at one of them at least.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct KeyChange {
     /// In its stored form.
-    pub key: Vec<u8>,
+    pub key: Blob,
     pub before: Option<PastKey>,
     pub after: Option<PastKey>,
     /// When it was deleted, in Unix milliseconds, if the window consists of deletions.
     pub deleted_at: Option<u64>,
-    /// Set instead of the other fields if the key is only reported.
-    pub doubt: Option<Doubt>,
-    /// The [`Fragment`]s of the earlier value, if it may have to be written as a whole.
-    value: Option<(KeyInfo, Extent)>,
-    /// The [`ElementChange`]s, if the key has the same type at both ends, and the elements of that type have names.
-    elements: Option<Vec<Extent>>,
+    pub(super) method: Method,
+    pub(super) value: EarlierValue,
+}
+
+/// How a key is reverted.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Method {
+    WholeKey,
+    /// It is a hash, a set or a sorted set at both ends. The extents hold its [`ElementChange`]s.
+    ByElement(Vec<Extent>),
+}
+
+/// The value of a key before the window.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum EarlierValue {
+    /// It had none, or will not have to be written as a whole.
+    NotNeeded,
+    /// A short string, which is not worth a read of its own.
+    Inline(KeyInfo, Blob),
+    /// The extent holds its [`Fragment`]s.
+    Spooled(KeyInfo, Extent),
 }
 
 impl KeyChange {
     pub fn has_elements(&self) -> bool {
-        self.elements.is_some()
+        matches!(self.method, Method::ByElement(_))
     }
 
     /// Returns the approximate size of the earlier value, if the plan has it.
     pub fn value_bytes(&self) -> u64 {
-        self.value.as_ref().map_or(0, |(_, extent)| extent.end - extent.start)
+        match &self.value {
+            EarlierValue::NotNeeded => 0,
+            EarlierValue::Inline(_, bytes) => bytes.len() as u64,
+            EarlierValue::Spooled(_, extent) => extent.end - extent.start,
+        }
     }
 }
 
@@ -115,97 +143,18 @@ impl From<ElementState> for State {
 }
 
 pub struct Plan {
-    /// The number of [`KeyChange`]s.
+    /// The number of changes and doubts.
     pub keys: u64,
-    filter: Filter,
-    changes: Spool,
+    pub(super) filter: Filter,
+    /// The [`KeyChange`]s.
+    pub(super) changes: Spool,
+    /// The keys that are only reported, each with its [`Doubt`].
+    pub(super) doubts: Spool,
     /// What the extents refer to.
-    data: Spool,
-}
-
-/// A plan while its window is replayed.
-struct Draft {
-    plan: Plan,
-    is_run: bool,
-    /// An undo can write the elements of a key in many transactions. They are in one of its batches.
-    recent: VecDeque<KeyChange>,
-}
-
-impl Draft {
-    fn push(&mut self, change: KeyChange) -> Result<()> {
-        self.plan.keys += 1;
-        self.recent.push_back(change);
-        if self.recent.len() > BATCH_KEYS
-            && let Some(oldest) = self.recent.pop_front()
-        {
-            self.plan.changes.push(&oldest)?;
-        }
-        Ok(())
-    }
-}
-
-impl Visitor for Draft {
-    fn add_change(&mut self, changed: Changed<'_>) -> Result<()> {
-        if let (Some(names), After::AsIn(after)) = (changed.elements, changed.after)
-            && let Some(change) = self.recent.iter_mut().rev().find(|change| change.key == changed.key)
-            && change.has_elements()
-        {
-            return self.plan.extend(
-                change,
-                &Ends { key: changed.key, before: changed.before, after },
-                names,
-            );
-        }
-        let change = match changed.after {
-            After::AsIn(after) => {
-                self.plan.record(&Ends { key: changed.key, before: changed.before, after }, self.is_run)?
-            }
-            After::DeletedAt(time) => self.plan.record_deletion(changed.before, changed.key, Some(time))?,
-            After::Flushed if self.plan.has_whole_keys() && self.plan.filter.admits(true, false) => {
-                self.plan.record_deletion(changed.before, changed.key, None)?
-            }
-            After::Flushed => None,
-        };
-        change.map_or(Ok(()), |change| self.push(change))
-    }
-
-    fn add_doubt(&mut self, key: &[u8], doubt: Doubt) -> Result<()> {
-        self.push(KeyChange {
-            key: key.to_vec(),
-            deleted_at: Some(doubt.time),
-            doubt: Some(doubt),
-            ..KeyChange::default()
-        })
-    }
-}
-
-/// A key at both ends of a window.
-struct Ends<'a> {
-    key: &'a [u8],
-    before: &'a Snapshot,
-    after: &'a Snapshot,
+    pub(super) data: Spool,
 }
 
 impl Plan {
-    /// Replays `window`. Also returns what has been written since.
-    pub fn build<'a>(
-        reader: Reader<'a>,
-        selection: &Selection,
-        window: Window,
-        filter: Filter,
-    ) -> Result<(Plan, Later<'a>)> {
-        let plan = Plan { keys: 0, filter, changes: Spool::new()?, data: Spool::new()? };
-        let mut draft = Draft { plan, is_run: matches!(window, Window::Run(_)), recent: VecDeque::new() };
-        let later = for_each_change(reader, selection, window, &mut draft)?;
-        let Draft { mut plan, recent, .. } = draft;
-        for change in recent {
-            plan.changes.push(&change)?;
-        }
-        plan.changes.flush()?;
-        plan.data.flush()?;
-        Ok((plan, later))
-    }
-
     /// Returns whether keys are selected with their deadlines, rather than some of their elements.
     pub fn has_whole_keys(&self) -> bool {
         self.filter.elements.is_empty()
@@ -215,13 +164,28 @@ impl Plan {
         self.changes.read(0..self.changes.end())
     }
 
+    pub fn doubts(&self) -> impl Iterator<Item = Result<(Blob, Doubt)>> {
+        self.doubts.read(0..self.doubts.end())
+    }
+
     pub fn elements(&self, change: &KeyChange) -> impl Iterator<Item = Result<ElementChange>> {
-        change.elements.iter().flatten().flat_map(|extent| self.data.read(extent.clone()))
+        let extents = match &change.method {
+            Method::WholeKey => &[],
+            Method::ByElement(extents) => &extents[..],
+        };
+        extents.iter().flat_map(|extent| self.data.read(extent.clone()))
     }
 
     pub fn earlier_value(&self, change: &KeyChange) -> Option<(KeyInfo, Fragments<'_>)> {
-        let (info, extent) = change.value.clone()?;
-        Some((info, Box::new(self.data.read(extent))))
+        match &change.value {
+            EarlierValue::NotNeeded => None,
+            EarlierValue::Inline(info, bytes) => {
+                Some((info.clone(), Box::new(std::iter::once(Ok(Fragment::Bytes(bytes.clone()))))))
+            }
+            EarlierValue::Spooled(info, extent) => {
+                Some((info.clone(), Box::new(self.data.read(extent.clone()))))
+            }
+        }
     }
 
     /// Returns the state that `key` would have at `time`, if only its fields had expired.
@@ -239,150 +203,6 @@ impl Plan {
         }
         Ok(Some(state.into()))
     }
-
-    /// Stores what it takes to revert `changed`, unless no selected part of it differs.
-    fn record(&mut self, changed: &Ends<'_>, is_run: bool) -> Result<Option<KeyChange>> {
-        let key = changed.key;
-        let before = key_state(changed.before, key)?;
-        let after = key_state(changed.after, key)?;
-        let is_whole = self.has_whole_keys();
-        if is_whole && !self.filter.admits(before.is_some(), after.is_some()) {
-            return Ok(None);
-        }
-
-        let has_names = before.zip(after).is_some_and(|(before, after)| {
-            before.key_type == after.key_type && has_named_elements(before.key_type)
-        });
-        let start = self.data.end();
-        if has_names && is_whole {
-            self.record_all_elements(changed)?;
-        } else if has_names {
-            self.record_elements(changed, &self.filter.elements.clone())?;
-        }
-        let elements = start..self.data.end();
-        let has_changed_key = is_whole && differ(before.map(State::from), after.map(State::from));
-        if elements.is_empty() && !has_changed_key {
-            return Ok(None);
-        }
-
-        // The elements that differ are enough, unless the key can expire, or a later transaction of the run empties it.
-        let may_vanish =
-            is_run || after.is_some_and(|after| after.expires_at_ms.is_some() || after.has_field_ttls);
-        let needs_value = is_whole && (!has_names || may_vanish);
-        Ok(Some(KeyChange {
-            key: key.to_vec(),
-            before: before.map(|state| self.record_key(changed.before, key, state)).transpose()?,
-            after: after.map(|state| self.record_key(changed.after, key, state)).transpose()?,
-            value: if needs_value { self.record_value(changed.before, key)? } else { None },
-            elements: has_names.then(|| Vec::from([elements])),
-            ..KeyChange::default()
-        }))
-    }
-
-    fn record_deletion(
-        &mut self,
-        before: &Snapshot,
-        key: &[u8],
-        deleted_at: Option<u64>,
-    ) -> Result<Option<KeyChange>> {
-        let Some(state) = key_state(before, key)? else { return Ok(None) };
-        Ok(Some(KeyChange {
-            key: key.to_vec(),
-            before: Some(self.record_key(before, key, state)?),
-            value: self.record_value(before, key)?,
-            deleted_at,
-            ..KeyChange::default()
-        }))
-    }
-
-    /// Adds a further transaction of an undo to `change`. It reads only the elements that were written.
-    fn extend(&mut self, change: &mut KeyChange, changed: &Ends<'_>, names: &[Blob]) -> Result<()> {
-        if fragments(changed.after, changed.key)?.is_none() {
-            change.after = None;
-            change.elements = None;
-            return Ok(());
-        }
-        let start = self.data.end();
-        self.record_elements(changed, names)?;
-        change.elements.get_or_insert_default().push(start..self.data.end());
-        if let Some(after) = &mut change.after {
-            after.state.digest = None;
-        }
-        Ok(())
-    }
-
-    fn record_key(&mut self, snapshot: &Snapshot, key: &[u8], state: KeyState) -> Result<PastKey> {
-        let start = self.data.end();
-        if state.has_field_ttls {
-            for_each_element(snapshot, key, |_, item| {
-                let field = ElementState::of(&item);
-                if field.expires_at_ms.is_some() { self.data.push(&field) } else { Ok(()) }
-            })?;
-        }
-        Ok(PastKey { state, expiring_fields: start..self.data.end() })
-    }
-
-    fn record_value(&mut self, snapshot: &Snapshot, key: &[u8]) -> Result<Option<(KeyInfo, Extent)>> {
-        let Some((info, fragments)) = fragments(snapshot, key)? else { return Ok(None) };
-        let start = self.data.end();
-        for fragment in fragments {
-            self.data.push(&fragment?)?;
-        }
-        Ok(Some((info, start..self.data.end())))
-    }
-
-    fn record_all_elements(&mut self, changed: &Ends<'_>) -> Result<()> {
-        for_each_element(changed.before, changed.key, |name, before| {
-            self.record_element(name, Some(before), element(changed.after, changed.key, name)?)
-        })?;
-        for_each_element(changed.after, changed.key, |name, after| {
-            match element(changed.before, changed.key, name)? {
-                Some(_) => Ok(()),
-                None => self.record_element(name, None, Some(after)),
-            }
-        })
-    }
-
-    fn record_elements(&mut self, changed: &Ends<'_>, names: &[Blob]) -> Result<()> {
-        for name in names {
-            let before = element(changed.before, changed.key, name)?;
-            let after = element(changed.after, changed.key, name)?;
-            if self.filter.admits(before.is_some(), after.is_some()) {
-                self.record_element(name, before, after)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn record_element(&mut self, name: &[u8], before: Option<Item>, after: Option<Item>) -> Result<()> {
-        if before == after {
-            return Ok(());
-        }
-        let after = after.as_ref().map(ElementState::of);
-        let change = ElementChange { name: name.to_vec(), before: before.map(Element), after };
-        if differ(change.state_before(), after.map(State::from)) {
-            self.data.push(&change)?;
-        }
-        Ok(())
-    }
-}
-
-/// Calls `visit` with the name and the item of each element of a hash, a set or a sorted set.
-fn for_each_element(
-    snapshot: &Snapshot,
-    key: &[u8],
-    mut visit: impl FnMut(&[u8], Item) -> Result<()>,
-) -> Result<()> {
-    let Some((_, fragments)) = fragments(snapshot, key)? else { return Ok(()) };
-    for fragment in fragments {
-        let Fragment::Items(items) = fragment? else { continue };
-        for Element(item) in items {
-            if let Some(name) = element_name(&item).map(<[u8]>::to_vec) {
-                visit(&name, item)?;
-            }
-        }
-    }
-    Ok(())
 }
 
 pub fn has_named_elements(key_type: KeyType) -> bool {

@@ -19,7 +19,8 @@ pub enum Effect {
     Delete,
 }
 
-/// The writes with one effect, type and prefix. Three hundred prices then do not hide a schedule.
+/// The writes with one effect, type and prefix. Three hundred keys `price:N` take one line, so that a
+/// lone key `schedule` stays visible.
 #[derive(Debug)]
 pub struct WriteGroup {
     pub effect: Effect,
@@ -41,8 +42,7 @@ pub struct Conflict {
     pub reason: String,
 }
 
-/// The conflicts with one reason, type and prefix. A thousand released locks are then one line, and do not
-/// hide a queue.
+/// The conflicts with one reason, type and prefix. They take one line, like a [`WriteGroup`].
 #[derive(Debug, Serialize)]
 pub struct ConflictGroup {
     pub reason: String,
@@ -76,6 +76,11 @@ pub(super) struct KeyReport {
 }
 
 impl KeyReport {
+    pub fn replace_conflicts(&mut self, reason: &str) {
+        self.conflicts = 1;
+        self.conflict = Some((None, reason.to_owned()));
+    }
+
     pub fn add_conflict(&mut self, element: Option<String>, reason: &str) {
         self.conflicts += 1;
         self.conflict.get_or_insert_with(|| (element, reason.to_owned()));
@@ -97,7 +102,7 @@ pub struct Report {
     pub mergeable: u64,
     pub conflict_examples: Vec<Conflict>,
     pub conflict_groups: Vec<ConflictGroup>,
-    /// The name of the first list or stream that conflicts, and when it was deleted if that is known.
+    /// Of the lists and streams that conflict, the one that was deleted first, and when if that is known.
     #[serde(skip)]
     pub queue: Option<(String, Option<u64>)>,
     #[serde(skip)]
@@ -155,46 +160,61 @@ impl Report {
     }
 
     fn add_write(&mut self, effect: Effect, key_type: KeyType, key: String, detail: String) {
-        let prefix = prefix_of(&key);
-        let is_full = self.write_groups.len() >= MAX_GROUPS;
-        let mut similar =
-            self.write_groups.iter_mut().filter(|group| group.effect == effect && group.key_type == key_type);
-        if let Some(group) =
-            similar.find(|group| group.prefix == prefix || is_full && group.prefix.is_empty())
-        {
-            group.keys += 1;
-            return;
+        let groups = &mut self.write_groups;
+        let is_similar = |group: &WriteGroup| group.effect == effect && group.key_type == key_type;
+        match place(groups, prefix_of(&key), |group, prefix| is_similar(group) && group.prefix == prefix) {
+            Ok(index) => groups[index].keys += 1,
+            Err(prefix) => groups.push(WriteGroup { effect, key_type, prefix, keys: 1, key, detail }),
         }
-        let prefix = if is_full { String::new() } else { prefix.to_owned() };
-        self.write_groups.push(WriteGroup { effect, key_type, prefix, keys: 1, key, detail });
     }
 
     fn find_group(&mut self, reason: String, key_type: KeyType, prefix: &str) -> &mut ConflictGroup {
         let groups = &mut self.conflict_groups;
-        let position = |prefix: &str| {
-            groups.iter().position(|group| {
-                group.key_type == key_type && group.prefix == prefix && group.reason == reason
-            })
-        };
-        let prefix = if groups.len() >= MAX_GROUPS && position(prefix).is_none() { "" } else { prefix };
-        let index = position(prefix).unwrap_or(groups.len());
-        if index == groups.len() {
-            let prefix = prefix.to_owned();
-            groups.push(ConflictGroup {
-                reason,
-                key_type,
-                prefix,
-                keys: 0,
-                deleted_ms: None,
-                examples: Vec::new(),
-            });
+        let is_similar = |group: &ConflictGroup| group.key_type == key_type && group.reason == reason;
+        match place(groups, prefix, |group, prefix| is_similar(group) && group.prefix == prefix) {
+            Ok(index) => &mut groups[index],
+            Err(prefix) => {
+                let examples = Vec::new();
+                groups.push_mut(ConflictGroup {
+                    reason,
+                    key_type,
+                    prefix,
+                    keys: 0,
+                    deleted_ms: None,
+                    examples,
+                })
+            }
         }
-        &mut groups[index]
     }
+}
+
+/// Returns the index of the group for a key with this `prefix`, or else the prefix of the group to add.
+fn place<G>(groups: &[G], prefix: &str, fits: impl Fn(&G, &str) -> bool) -> Result<usize, String> {
+    let find =
+        |prefix: &str| groups.iter().position(|group| fits(group, prefix)).ok_or_else(|| prefix.to_owned());
+    find(prefix).or_else(|prefix| if groups.len() < MAX_GROUPS { Err(prefix) } else { find("") })
 }
 
 /// Returns `name` up to its first part with a digit, which is probably an ID.
 fn prefix_of(name: &str) -> &str {
     let Some(digit) = name.find(|letter: char| letter.is_ascii_digit()) else { return name };
     &name[..name[..digit].rfind([':', '/', '-', '_', '.']).map_or(0, |separator| separator + 1)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_report_keeps_adding_to_the_groups_that_it_has() {
+        let mut report = Report::default();
+        let names = (0..MAX_GROUPS).map(|length| format!("{}:1", "a".repeat(length + 1)));
+        for name in ["1".to_owned()].into_iter().chain(names).chain(["a:2".to_owned()]) {
+            let write = Some((Effect::Restore, String::new()));
+            report.add(name.as_bytes(), KeyReport { write, ..KeyReport::default() });
+        }
+        let first = report.write_groups[..2].iter().map(|group| (&group.prefix[..], group.keys));
+        assert_eq!(first.collect::<Vec<_>>(), [("", 2), ("a:", 2)]);
+        assert_eq!(report.write_groups.len(), MAX_GROUPS);
+    }
 }

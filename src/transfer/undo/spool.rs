@@ -1,27 +1,30 @@
-//! Records in a temporary file. It has no name, so it disappears however the process ends.
+//! Records in a temporary file.
 
 use crate::encoding::codec;
-use crate::error::{Error, ErrorCode, Result};
+use crate::error::{Error, Result};
+use crate::transfer::temp_file::{TempFile, cannot_keep};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write as _};
 use std::ops::Range;
-use std::os::unix::fs::FileExt as _;
 
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
 const READ_BUFFER_BYTES: u64 = 16 << 10;
 
 /// The offsets of consecutive records of one type.
 pub type Extent = Range<u64>;
 
 pub struct Spool {
-    file: BufWriter<File>,
+    file: BufWriter<TempFile>,
     end: u64,
 }
 
 impl Spool {
     pub fn new() -> Result<Spool> {
-        Ok(Spool { file: BufWriter::new(tempfile::tempfile().map_err(spool_error)?), end: 0 })
+        Ok(Spool {
+            file: BufWriter::with_capacity(WRITE_BUFFER_BYTES, TempFile::new().map_err(spool_error)?),
+            end: 0,
+        })
     }
 
     /// Returns the offset of the next record.
@@ -45,26 +48,12 @@ impl Spool {
 
     pub fn read<T: DeserializeOwned>(&self, extent: Extent) -> impl Iterator<Item = Result<T>> {
         let length = extent.end - extent.start;
-        let cursor = FileCursor { file: self.file.get_ref(), offset: extent.start };
+        let cursor = self.file.get_ref().reader(extent);
         let mut records =
             BufReader::with_capacity(length.min(READ_BUFFER_BYTES) as usize, cursor).take(length);
         std::iter::from_fn(move || {
             (records.limit() > 0).then(|| read_record(&mut records).map_err(spool_error))
         })
-    }
-}
-
-/// Reads a file independently of its other readers.
-struct FileCursor<'a> {
-    file: &'a File,
-    offset: u64,
-}
-
-impl Read for FileCursor<'_> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let count = self.file.read_at(buffer, self.offset)?;
-        self.offset += count as u64;
-        Ok(count)
     }
 }
 
@@ -77,7 +66,5 @@ fn read_record<T: DeserializeOwned>(records: &mut impl Read) -> io::Result<T> {
 }
 
 fn spool_error(error: io::Error) -> Error {
-    Error::new(ErrorCode::Io, "cannot keep the earlier values in a temporary file")
-        .cause(error)
-        .hint("set TMPDIR to a directory with more free space")
+    cannot_keep("the earlier values", error)
 }

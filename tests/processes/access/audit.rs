@@ -9,6 +9,8 @@ fn the_log_says_who_did_what_and_from_where() {
     let mut redis = WRITER.connect(cluster.gateway());
     let address = redis.0.get_ref().local_addr().unwrap();
     redis.pipeline(&["FLUSHALL", "SELECT 3", "MULTI", "FLUSHDB", "EXEC", "SET session/1 x"]);
+    // This node forwards the script, and the other runs it.
+    redis.call(&["EVAL", "redis.call(ARGV[1])", "0", "FLUSHDB"]);
     let kill = format!("CLIENT KILL {address}");
     let settings = "CONFIG SET notify-keyspace-events KEA slowlog-max-len 7";
     ADMIN.connect(cluster.gateway()).pipeline(&["CLIENT PAUSE 1 WRITE", &kill, settings]);
@@ -28,6 +30,7 @@ fn the_log_says_who_did_what_and_from_where() {
     for (who, what) in [
         ("write token", &*format!("from {address}: FLUSHALL")),
         ("write token", "FLUSHDB of database 3"),
+        ("write token", &*format!("from {address}: FLUSHDB or FLUSHALL in a script")),
         ("admin token", "CLIENT PAUSE 1 WRITE"),
         ("admin token", &*format!("CLIENT KILL of the client at {address}")),
         ("admin token", "CONFIG SET notify-keyspace-events"),

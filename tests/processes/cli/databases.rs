@@ -408,3 +408,33 @@ fn printed_url_works_as_the_master_option_and_its_token_is_never_echoed() {
         assert!(!text.is_empty() && !text.contains(token), "{line}: {text}");
     }
 }
+
+#[test]
+fn prune_revokes_only_the_declared_tokens_of_other_databases() {
+    let cluster = catstore_harness::Cluster::start();
+    let mut tokens = Vec::new();
+    for name in ["shop", "old"] {
+        let token = cluster.run(&["token", "database"]).assert_exit(0).text();
+        std::fs::write(cluster.env.path(name), &token).unwrap();
+        cluster
+            .run(&["database", "apply", name, "--tokens", cluster.env.path(name).to_str().unwrap()])
+            .assert_exit(0);
+        tokens.push(token.trim().to_owned());
+    }
+    tokens.push(
+        cluster.run(&["database", "token", "old", "--name", "manual", "--json"]).json()["token"]
+            .as_str()
+            .unwrap()
+            .into(),
+    );
+    let accepted =
+        || {
+            Vec::from_iter(tokens.iter().map(|token| {
+                Redis::connect(cluster.server.port).unwrap().call(&["AUTH", token]) == Value::ok()
+            }))
+        };
+    cluster.run(&["database", "prune", "shop"]).assert_exit(2);
+    assert_eq!(accepted(), [true, true, true]);
+    cluster.run(&["database", "prune", "shop", "--yes"]).assert_exit(0);
+    assert_eq!(accepted(), [true, false, true]);
+}

@@ -1,6 +1,7 @@
 //! Deleting keys by prefix through the HTTP API, the CLI and the client library.
 
 use catstore_client::Client;
+use catstore_client::api::slots::slot;
 use catstore_client::error::ErrorCode;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::tenants::{ADMIN, DATABASE_WRITER, TenantCluster};
@@ -23,8 +24,10 @@ fn only_matching_keys_are_deleted_across_all_groups_and_types() {
     let mut redis = Redis::connect(first.port).unwrap();
     // Write more keys than fit in one page (10,000 keys).
     for batch in 0..22 {
-        let pairs = (0..500).map(|index| format!(" a/{batch:02}/{index:03} x"));
-        assert_eq!(redis.query(&format!("MSET{}", pairs.collect::<String>())).unwrap(), Value::ok());
+        let commands: Vec<_> = (0..500).map(|index| format!("SET a/{batch:02}/{index:03} x")).collect();
+        let (first_half, second_half): (Vec<_>, Vec<_>) =
+            commands.into_iter().partition(|set| slot(&set.as_bytes()[4..12]) < 8192);
+        assert_eq!(redis.pipeline(&[first_half, second_half].concat()), vec![Value::ok(); 500]);
     }
     redis.pipeline(&["HSET a/hash f v", "SET a x", "SET a0 x", "SELECT 1", "SET a/other-database x"]);
     first.put(b"a/\xff", vec![7; 3 << 20]).assert_status(201);
@@ -85,4 +88,28 @@ fn cli_requires_confirmation_and_library_counts_all_pages() {
     assert_eq!(client.delete_prefix("").unwrap_err().code(), ErrorCode::BadRequest);
     assert_eq!(client.delete_prefix("{tag").unwrap(), 2500);
     assert_eq!(listed_keys(&cluster.server.get("/kv").json()), ["b"]);
+}
+
+#[test]
+fn advice_for_an_empty_prefix_empties_only_that_database_of_that_cluster() {
+    let [cluster, other] = [(); 2].map(|()| Cluster::start());
+    let mut clients = [&cluster, &other].map(|cluster| Redis::connect(cluster.server.port).unwrap());
+    for database in ["0", "3"] {
+        clients
+            .iter_mut()
+            .for_each(|redis| drop(redis.pipeline(&["SELECT 0", "SET a 1", "SELECT 3", "SET a 1"])));
+        let refused =
+            other.run(&["delete", "--prefix", "", "--db", database, "--master", &cluster.server.address()]);
+        let advice = refused.stderr.split('`').nth(1).expect(&refused.stderr);
+        let mut shell = cluster.env.command("sh");
+        shell
+            .args(["-c", &format!("{} --yes", advice.replace("catstore ", "\"$0\" "))])
+            .arg(catstore_harness::binary());
+        shell.env("CATSTORE_MASTER", other.server.address());
+        catstore_harness::run_command(shell, b"").assert_exit(0);
+        let sizes = clients
+            .each_mut()
+            .map(|redis| Value::Array(redis.pipeline(&["SELECT 0", "DBSIZE", "SELECT 3", "DBSIZE"])).text());
+        assert_eq!(sizes, [if database == "0" { "OK 0 OK 1" } else { "OK 1 OK 0" }, "OK 1 OK 1"]);
+    }
 }

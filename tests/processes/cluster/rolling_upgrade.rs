@@ -6,10 +6,12 @@
 
 use catstore_client::Client;
 use catstore_harness::background::Background;
+use catstore_harness::collections::{assert_same_keys, create_samples};
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::{Workload, WorkloadConfig};
 use catstore_harness::{
-    Fleet, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, run_command, wait_until,
+    Cluster, Fleet, Node, NodeSpec, PATIENT, Rng, TestEnv, binary, free_port, list_files, run_command,
+    wait_until,
 };
 use rustix::process::Signal;
 
@@ -252,4 +254,43 @@ fn servers_can_be_rolled_back_until_the_last_is_upgraded() {
     });
     restored.wait_ready();
     restored.assert_value("archived", "by the old build");
+}
+
+/// The commands and the archiver are upgraded first, and a repository outlives the build that wrote it.
+#[test]
+#[ignore = "make test-all"]
+fn new_commands_work_with_old_servers_and_archivers() {
+    let [old, new] = programs();
+    for archiver in [&old, &new] {
+        let env = TestEnv::new();
+        let server = NodeSpec { program: old.clone(), ..env.node_spec("server", free_port(), &[]) }.spawn();
+        let command = |program: &str, args: &[&str]| {
+            let mut command = env.command(program);
+            command.args(args).args(["--master", &server.address()]);
+            command
+        };
+        let run = |args: &[&str]| run_command(command(&new, args), b"").assert_exit(0).text();
+        let mut redis = Redis::connect(server.port).unwrap();
+        let model = Cluster::start();
+        let mut expected = Redis::connect(model.server.port).unwrap();
+        let keys = create_samples(&mut expected);
+        let archive = env.path("keys.tar").display().to_string();
+        model.run(&["backup", &archive]).assert_exit(0);
+
+        let mut follow = Background::start(command(archiver, &["backup", "--follow", "repository"]));
+        follow.wait_for(&["a chain starts"]);
+        run(&["restore", &archive]);
+        run(&["backup", "again.tar"]);
+        run(&["export", "keys.rdb"]);
+        assert_eq!(redis.query("FLUSHDB").unwrap(), Value::ok());
+        let id = wait_until("the flush is archived", || {
+            Some(run(&["history"]).split_once("--flush ")?.1.split_whitespace().next()?.to_owned())
+        });
+        for job in [&["undo", "--flush", &id][..], &["restore", "again.tar"], &["import", "keys.rdb"]] {
+            run(&[job, &["--yes"]].concat());
+            assert_same_keys(&mut expected, &mut redis, &keys);
+            assert_eq!(redis.query("FLUSHDB").unwrap(), Value::ok());
+        }
+        assert!(run(&["history", "--key", keys[0]]).contains("undo"));
+    }
 }

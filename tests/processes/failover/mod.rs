@@ -13,5 +13,6 @@ mod replica_failures;
 mod rolling_restart;
 mod shared_connection;
 mod slow_nodes;
+mod unknown_outcome;
 mod unresponsive_owner;
 mod wall_clock_jumps;

@@ -1,6 +1,6 @@
 //! HTTP/1.1 framing and connection handling, problem documents, and the `Catstore-Cluster` check.
 
-use catstore_harness::http_client::{connect, read_line, read_reply};
+use catstore_harness::http_client::{Session, connect, read_line, read_reply};
 use catstore_harness::{Cluster, Node, Reply, TestEnv, counter, wait_until};
 use std::io::{BufReader, Read as _, Write as _};
 use std::net::{Shutdown, TcpStream};
@@ -151,4 +151,140 @@ fn slow_requests_time_out_and_abandoned_ones_are_released() {
     wait_until("only the connection for the metrics request is open", || {
         (open_connections() == 1.0).then_some(())
     });
+}
+
+#[test]
+fn pipelined_requests_are_framed_one_by_one_and_none_runs_after_a_close() {
+    let cluster = Cluster::start();
+    let mut rng = catstore_harness::Rng::from_env();
+    let mut other = Session::new(cluster.server.port);
+    for round in 0..40 {
+        let last = rng.below(4);
+        let mut kinds = Vec::new();
+        let mut text = String::new();
+        for index in 0..5 {
+            let kind = rng.below(4) as usize;
+            let close = if index == last { "Connection: close\r\n" } else { "" };
+            let (method, rest) = [
+                ("PUT", "Content-Length: 5\r\n\r\n\r\n\r\nx"),
+                ("PUT", "Transfer-Encoding: chunked\r\n\r\n5\r\n\r\n\r\nx\r\n0\r\n\r\n"),
+                ("HEAD", "\r\n"),
+                ("GET", "\r\n"),
+            ][kind];
+            text += &format!("{method} /kv/{round}-{index} HTTP/1.1\r\nHost: localhost\r\n{close}{rest}");
+            kinds.push(method);
+        }
+        let (first, second) = text.split_at(rng.below(text.len() as u64) as usize);
+        let mut connection = Connection::open(&cluster.server, first);
+        let _ = connection.0.get_mut().write_all(second.as_bytes());
+        for (index, method) in (0..).zip(kinds) {
+            if index <= last {
+                let reply = read_reply(&mut connection.0, method == "HEAD").expect(&text);
+                assert_eq!(reply.status, if method == "PUT" { 201 } else { 404 }, "{text}");
+                assert_eq!(reply.header("connection") == Some("close"), index == last, "{text}");
+            } else {
+                let _ = connection.0.read_to_end(&mut Vec::new());
+            }
+            let stored = other.request("GET", &format!("/kv/{round}-{index}"), &[], None);
+            assert_eq!(stored.text() == "\r\n\r\nx", method == "PUT" && index <= last, "{index} of {text}");
+        }
+    }
+}
+
+#[test]
+fn chunked_body_arrives_whatever_its_lines_and_packets() {
+    let cluster = Cluster::start();
+    let mut rng = catstore_harness::Rng::from_env();
+    let mut reader = Session::new(cluster.server.port);
+    let mut connection = Connection::open(&cluster.server, "");
+    connection.0.get_mut().set_nodelay(true).unwrap();
+    for round in 0..60 {
+        let mut value = String::new();
+        let mut text =
+            format!("PUT /kv/{round} HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n");
+        for _ in 0..rng.below(5) {
+            let chunk =
+                String::from_iter((0..=rng.below(3)).map(|_| ["a", "\n", "\r\n"][rng.below(3) as usize]));
+            text += &format!("{:x}\r\n{chunk}\r\n", chunk.len());
+            value += &chunk;
+        }
+        text += "0\r\n\r\n";
+        let (first, second) = text.split_at(text.len() - rng.below(25) as usize);
+        connection.send(first);
+        std::thread::sleep(std::time::Duration::from_millis(2));
+        connection.send(second);
+        assert_eq!(connection.reply().status, 201, "{first:?} {second:?}");
+        assert_eq!(reader.request("GET", &format!("/kv/{round}"), &[], None).text(), value);
+    }
+}
+
+#[test]
+fn every_precondition_is_honored_or_refused() {
+    const PAST: &str = "Sat, 01 Jan 2000 00:00:00 GMT";
+    const FUTURE: &str = "Fri, 01 Jan 2100 00:00:00 GMT";
+    let cluster = Cluster::start();
+    let mut session = Session::new(cluster.server.port);
+    session.request("PUT", "/kv/a", &[], Some(b"value"));
+    let read = session.request("GET", "/kv/a", &[], None);
+    let [tag, date] = ["etag", "last-modified"].map(|name| read.header(name).unwrap());
+    let weak = format!("W/{tag}");
+    for (method, path, headers, status) in [
+        ("GET", "/kv/a", &[("If-Unmodified-Since", PAST)][..], 412),
+        ("GET", "/kv/a", &[("If-Unmodified-Since", date)], 200),
+        ("GET", "/kv/a", &[("If-Unmodified-Since", PAST), ("If-Match", tag)], 200),
+        ("GET", "/kv/a", &[("If-Modified-Since", FUTURE)], 304),
+        ("GET", "/kv/a", &[("If-Modified-Since", date)], 200),
+        ("GET", "/kv/a", &[("If-Modified-Since", FUTURE), ("If-None-Match", "\"0\"")], 200),
+        ("GET", "/kv/a", &[("If-Match", &weak)], 412),
+        ("GET", "/kv/a", &[("If-None-Match", &format!("\"0\", {weak}"))], 304),
+        ("GET", "/kv/a", &[("If-Range", date), ("Range", "bytes=1-")], 200),
+        ("GET", "/kv/a", &[("If-Range", tag), ("Range", "bytes=1-")], 206),
+        ("GET", "/kv", &[("If-Match", tag)], 400),
+        ("PUT", "/kv/a", &[("If-Unmodified-Since", PAST)], 400),
+        ("PUT", "/kv/a", &[("If-Match", tag), ("If-Match", "\"0\"")], 400),
+        ("PUT", "/kv/a?upload=u&part=0", &[("If-Match", "\"0\"")], 400),
+        ("DELETE", "/kv/a", &[("If-Unmodified-Since", PAST)], 400),
+        ("DELETE", "/kv?prefix=a", &[("If-Unmodified-Since", PAST)], 400),
+        ("POST", "/flush", &[("If-None-Match", "*")], 400),
+    ] {
+        let reply = session.request(method, path, headers, (method == "PUT").then_some(b"other"));
+        assert_eq!(reply.status, status, "{method} {path} {headers:?}");
+    }
+    assert_eq!(session.request("GET", "/kv/a", &[], None).text(), "value");
+}
+
+#[test]
+fn a_plus_is_a_space_only_in_a_query() {
+    let cluster = Cluster::start();
+    let mut session = Session::new(cluster.server.port);
+    for path in ["/kv/a+b", "/kv/a%20b"] {
+        session.request("PUT", path, &[], Some(b"x")).assert_status(201);
+    }
+    for (prefix, key) in [("a+", "a b"), ("a%2B", "a+b")] {
+        assert_eq!(
+            session.request("GET", &format!("/kv?prefix={prefix}"), &[], None).json()["keys"][0]["key"],
+            key
+        );
+    }
+}
+
+#[test]
+fn a_command_returns_all_that_it_removes_or_is_refused() {
+    let cluster = Cluster::start();
+    let mut redis = catstore_harness::redis_client::Redis::connect(cluster.server.port).unwrap();
+    let value = "x".repeat(3 << 19);
+    redis.call(&["RPUSH", "list", &value]);
+    redis.call(&["SET", "string", &value]);
+    redis.call(&["SET", "short", "x"]);
+    let mut session = Session::new(cluster.server.port);
+    let mut run = |line: &str| {
+        let body = serde_json::json!({ "args": Vec::from_iter(line.split(' ')) }).to_string();
+        session.request("POST", "/command", &[], Some(body.as_bytes())).json()["reply"].take()
+    };
+    assert!(run("LPOP list") == *value);
+    assert_eq!(run("GETDEL short"), "x");
+    for line in ["GETDEL string", "GETSET string y", "SET string y GET", "GETEX string PXAT 1"] {
+        assert!(run(line)["error"].as_str().unwrap().contains("too large"), "{line}");
+    }
+    assert!(redis.call(&["GET", "string"]).text() == value);
 }

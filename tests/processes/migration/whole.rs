@@ -28,12 +28,11 @@ fn only_what_would_break_across_groups_marks_database_0() {
     server.request("DELETE", "/kv?prefix=k", &[], None).assert_status(200);
     assert_eq!(examples(server), [""; 0]);
 
-    let uses: [(&[&str], &str); 5] = [
+    let uses: [(&[&str], &str); 4] = [
         (&["EVAL_RO redis.call('get','a') 0"], r#"a script on "a", which it does not declare"#),
         (&["WATCH a", "MULTI", "SET b 1", "EXEC"], r#"a MULTI on "a" and "b""#),
         (&["BRPOP c d 0.01"], r#"a blocking command on "c" and "d""#),
         (&["RPUSH e 1", "SORT e BY w* STORE e"], r#"a command on "e" and "w1""#),
-        (&["DEL a b"], "a command such as MGET"),
     ];
     for (commands, expected) in uses {
         run(server, commands);

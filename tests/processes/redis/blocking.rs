@@ -1,7 +1,7 @@
 //! Blocking commands through every kind of node, and across failovers.
 
 use catstore_harness::redis_client::{Redis, Value, encode_command};
-use catstore_harness::{Cluster, Fleet, Node, PATIENT, TestEnv, sleep_ms, slot_counts, wait_until};
+use catstore_harness::{Cluster, Fleet, Node, PATIENT, TestEnv, counter, sleep_ms, slot_counts, wait_until};
 use rustix::process::Signal;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -68,6 +68,77 @@ fn push_through_any_node_serves_waiters_in_order() {
     assert_eq!(third.read().unwrap(), bulks(&["queue", "c"]));
     producer.query("XADD events 1-1 field value").unwrap();
     assert!(matches!(reader.read().unwrap(), Value::Array(_)));
+}
+
+#[test]
+fn pipelined_pop_that_finds_nothing_holds_back_the_commands_behind_it() {
+    check_pipelined_pops(&Cluster::start().server);
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn pipelined_pops_share_commits_through_any_node() {
+    let group = Fleet::start(3, &[]);
+    let follower = &group.members[(group.wait_stable() + 1) % 3];
+    for node in [follower, group.gateway()] {
+        check_pipelined_pops(node);
+        let mut redis = connect(node);
+        redis.query(&format!("RPUSH jobs{}", " job".repeat(200))).unwrap();
+        let before = counter(&follower.get("/metrics").text(), "catstore_raft_last_index");
+        assert_eq!(redis.pipeline(&["BLPOP jobs 0"; 200]), vec![bulks(&["jobs", "job"]); 200]);
+        let commits = counter(&follower.get("/metrics").text(), "catstore_raft_last_index") - before;
+        assert!(commits < 50.0, "{commits}");
+        redis.query("DEL after").unwrap();
+    }
+}
+
+fn check_pipelined_pops(node: &Node) {
+    let mut other = connect(node);
+    let mut redis = connect(node);
+    let commands = [
+        "RPUSH queue a b",
+        "BLPOP queue 0",
+        "PING",
+        "BRPOP queue 0",
+        "BLPOP queue 0",
+        "SET after 1",
+        "BLPOP after 0",
+        "BLPOP empty 0.05",
+        "GET after",
+    ];
+    let encode = |command: &str| encode_command(&command.split(' ').collect::<Vec<_>>());
+    redis.send(&commands.map(encode).concat()).unwrap();
+    for expected in
+        [Value::Integer(2), bulks(&["queue", "a"]), Value::Simple("PONG".into()), bulks(&["queue", "b"])]
+    {
+        assert_eq!(redis.read().unwrap(), expected);
+    }
+    wait_until("the client is blocked", || (blocked_clients(node) == 1).then_some(()));
+    assert_eq!(other.query("EXISTS after").unwrap(), Value::Integer(0));
+    assert!(other.query("CLIENT LIST").unwrap().text().contains("cmd=blpop"));
+
+    other.query("RPUSH queue c").unwrap();
+    assert_eq!([redis.read().unwrap(), redis.read().unwrap()], [bulks(&["queue", "c"]), Value::ok()]);
+    redis.read().unwrap().assert_error("WRONGTYPE");
+    assert_eq!([redis.read().unwrap(), redis.read().unwrap()], [Value::Nil, Value::Bulk("1".into())]);
+}
+
+#[test]
+fn pause_holds_back_the_commands_behind_a_pipelined_pop() {
+    let cluster = Cluster::start();
+    let mut other = connect(&cluster.server);
+    let mut redis = connect(&cluster.server);
+    redis.send(b"BLPOP empty 0\r\nSET after 1\r\n").unwrap();
+    wait_until("the client is blocked", || (blocked_clients(&cluster.server) == 1).then_some(()));
+    other.query("CLIENT PAUSE 60000 WRITE").unwrap();
+    let clients = other.query("CLIENT LIST").unwrap().text();
+    let line = clients.lines().find(|line| line.contains("cmd=blpop")).unwrap();
+    let id = line.split(['=', ' ']).nth(1).unwrap();
+    assert_eq!(other.query(&format!("CLIENT UNBLOCK {id}")).unwrap(), Value::Integer(1));
+    assert_eq!(redis.read().unwrap(), Value::Nil);
+    assert_eq!(other.query("GET after").unwrap(), Value::Nil);
+    other.query("CLIENT UNPAUSE").unwrap();
+    assert_eq!(redis.read().unwrap(), Value::ok());
 }
 
 #[test]

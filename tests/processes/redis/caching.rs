@@ -139,10 +139,10 @@ fn caches_and_subscribers_follow_keys_to_a_new_group() {
 #[test]
 #[ignore = "make test-all"]
 fn caches_are_flushed_while_their_node_cannot_hear_of_changes() {
-    let mut cluster = Cluster::start();
+    let cluster = Cluster::start();
     let mut cache = Cache::connect(cluster.gateway());
     assert_eq!(cache.get("key"), Some(Value::Nil));
-    cluster.server.kill();
+    cluster.server.signal(rustix::process::Signal::STOP);
     assert_eq!(next_payload(&mut cache.invalidations), Value::Nil);
 }
 

@@ -35,8 +35,7 @@ fn oversized_requests_are_rejected_before_they_reach_the_log() {
         }
         client.transaction(&["SET a 1"]).assert_error("EXECABORT");
         let huge = "v".repeat(17 * MIB);
-        for command in [&["APPEND", "a", &huge][..], &["GETSET", "a", &huge], &["SET", "a", &huge, "KEEPTTL"]]
-        {
+        for command in [&["APPEND", "a", &huge][..], &["GETSET", "a", &huge], &["SET", "a", &huge, "GET"]] {
             client.call(command).assert_error("limited to 16 MiB");
         }
         // Watched keys and queued commands are each within the limit, but not together.
@@ -147,6 +146,53 @@ fn requests_that_exceed_the_memory_together_take_turns() {
         }
     });
     slow_clients.iter_mut().for_each(|redis| finish(redis, rest));
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn large_values_wait_for_each_other() {
+    let cluster = Cluster::start();
+    for (writers, size) in [(24, 16 * MIB), (1, 512 * MIB)] {
+        let request = encode_command(&[&b"SET"[..], b"key", &vec![7; size], b"KEEPTTL"]);
+        std::thread::scope(|scope| {
+            for _ in 0..writers {
+                scope.spawn(|| {
+                    let mut redis = Redis::connect(cluster.server.port).unwrap();
+                    redis.send(&request).unwrap();
+                    assert_eq!(redis.read().unwrap(), Value::ok());
+                    assert_eq!(redis.query("STRLEN key").unwrap(), Value::Integer(size as i64));
+                });
+            }
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn slow_sender_of_a_huge_value_fails_no_other_write() {
+    let cluster = Cluster::start();
+    let mut slow = Redis::connect(cluster.server.port).unwrap();
+    let request = encode_command(&[&b"SET"[..], b"key", &vec![7; 300 * MIB]]);
+    slow.send(&request[..280 * MIB]).unwrap();
+    let mut other = Redis::connect(cluster.server.port).unwrap();
+    assert_eq!(other.call(&[&b"SET"[..], b"other", &vec![7; 8 * MIB]]), Value::ok());
+    std::thread::scope(|scope| {
+        // This one has to wait for its turn, and for longer than it would for a client that has stalled.
+        let mut socket = std::net::TcpStream::connect(("127.0.0.1", cluster.server.port)).unwrap();
+        let request = &request;
+        scope.spawn(move || {
+            let mut reply = [0; 5];
+            socket.set_read_timeout(Some(std::time::Duration::from_secs(120))).unwrap();
+            std::io::Write::write_all(&mut socket, request).unwrap();
+            std::io::Read::read_exact(&mut socket, &mut reply).unwrap();
+            assert_eq!(&reply, b"+OK\r\n");
+        });
+        for piece in request[280 * MIB..].chunks(MIB) {
+            catstore_harness::sleep_ms(2000);
+            slow.send(piece).unwrap();
+        }
+        assert_eq!(slow.read().unwrap(), Value::ok());
+    });
 }
 
 #[test]

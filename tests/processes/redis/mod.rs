@@ -15,6 +15,7 @@ mod long_transactions;
 mod malformed_requests;
 mod pubsub;
 mod scripts;
+mod spread_database;
 mod tools;
 mod topology;
 mod transactions;

@@ -57,6 +57,72 @@ fn messages_reach_every_node_in_order_and_only_after_the_commit() {
     assert_eq!(subscribers[0].pipeline(&["RESET", "GET key"])[1], bulk("1"));
 }
 
+/// Returns the next payload, or `None` if the connection is closed.
+fn next_or_closed(subscriber: &mut Redis) -> Option<Value> {
+    let Value::Array(mut message) = subscriber.read().ok()? else { panic!("not a message") };
+    message.pop()
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn subscriber_is_disconnected_exactly_if_its_message_ends_with_another_server() {
+    let mut fleet = Fleet::start(3, &[]);
+    let leader = fleet.wait_stable();
+    let [source, stalled] = fleet.followers(leader)[..] else { panic!("there are two followers") };
+    let mut subscriber = subscribe(&fleet.members[stalled], "SUBSCRIBE news");
+
+    // Neither a restart nor a crash matters if the subscriber has everything.
+    for end in [Node::stop, Node::kill] {
+        connect(&fleet.members[source]).query("PUBLISH news before").unwrap();
+        end(&mut fleet.members[source]);
+        fleet.members[source].restart();
+        fleet.wait_stable();
+        catstore_harness::sleep_ms(1000);
+        connect(&fleet.members[source]).query("PUBLISH news after").unwrap();
+        assert_eq!([(); 2].map(|()| next_payload(&mut subscriber)), [bulk("before"), bulk("after")]);
+    }
+
+    // The first message may still reach the socket of the stalled server.
+    fleet.members[stalled].signal(Signal::STOP);
+    for payload in ["first", "second"] {
+        let reply = connect(&fleet.members[source]).query(&format!("PUBLISH news {payload}")).unwrap();
+        assert_eq!(reply, Value::Integer(0));
+    }
+    fleet.members[source].kill();
+    fleet.members[stalled].signal(Signal::CONT);
+    let mut publisher = connect(&fleet.members[leader]);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while next_after_a_ping(&mut publisher, &mut subscriber).is_some() {
+        assert!(Instant::now() < deadline, "the subscriber misses a message, and stays connected");
+    }
+}
+
+fn next_after_a_ping(publisher: &mut Redis, subscriber: &mut Redis) -> Option<Value> {
+    catstore_harness::sleep_ms(50);
+    publisher.query("PUBLISH news ping").unwrap();
+    next_or_closed(subscriber)
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn subscriber_to_notifications_is_disconnected_while_its_watch_cannot_start() {
+    let cluster = Cluster::start();
+    let mut second = cluster.add_group();
+    catstore_harness::moves::move_database(&cluster.env, &cluster.server.address(), &[&cluster.server], 1, 1);
+    let mut client = connect(&cluster.server);
+    assert_eq!(client.query("CONFIG SET notify-keyspace-events KA").unwrap(), Value::ok());
+    second.kill();
+
+    let mut of_all = subscribe(&cluster.server, "PSUBSCRIBE __key*");
+    let mut of_the_healthy = subscribe(&cluster.server, "PSUBSCRIBE __keyspace@0__:*");
+    of_all.0.get_ref().set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    client.query("SET a 1").unwrap();
+    let end = std::iter::repeat_with(|| of_all.read()).find_map(Result::err).unwrap();
+    assert_eq!(end.kind(), std::io::ErrorKind::UnexpectedEof);
+    client.query("DEL a").unwrap();
+    assert_eq!([(); 2].map(|()| next_payload(&mut of_the_healthy)), [bulk("set"), bulk("del")]);
+}
+
 /// Returns the CPU time, in clock ticks, that the network threads of `node` have used, and that all threads have.
 fn cpu_ticks(node: &Node) -> (u64, u64) {
     let read = |path: std::path::PathBuf| {
@@ -154,4 +220,24 @@ fn tokens_apply_to_channels_and_patterns() {
     let replies = writer.pipeline(&["PUBSUB CHANNELS", "PUBLISH t/a x"]);
     assert_eq!(replies, [Value::Array(Vec::new()), Value::Integer(1)]);
     assert_eq!(next_payload(&mut reader), bulk("x"));
+}
+
+#[test]
+fn notifications_keep_their_order_across_the_numbers_of_an_application() {
+    let cluster = catstore_harness::Cluster::start();
+    let created = cluster.run(&["database", "create", "shop", "--json"]).assert_exit(0).json();
+    cluster.run(&["database", "create", "shop/1"]).assert_exit(0);
+    let [mut writer, mut subscriber] = [(); 2].map(|()| Redis::connect(cluster.server.port).unwrap());
+    let login = format!("AUTH {}", created["token"].as_str().unwrap());
+    writer.pipeline(&[&login, "CONFIG SET notify-keyspace-events E$"]);
+    subscriber.pipeline(&[&login, "PSUBSCRIBE __keyevent*"]);
+    writer.transaction(&Vec::from_iter(
+        (0..20).flat_map(|step| [format!("SELECT {}", step % 2), format!("SET {step} x")]),
+    ));
+    for step in 0..20 {
+        assert_eq!(
+            subscriber.read().unwrap().text(),
+            format!("pmessage __keyevent* __keyevent@{}__:set {step}", step % 2)
+        );
+    }
 }

@@ -174,3 +174,21 @@ fn an_aborted_transaction_kills_nobody() {
     assert_eq!(redis.transaction(&["CLIENT KILL TYPE normal"]), Value::Nil);
     other.query("PING").unwrap();
 }
+
+#[test]
+fn clients_of_other_nodes_are_listed_unblocked_and_killed() {
+    let env = catstore_harness::TestEnv::new();
+    let master = env.master();
+    let worker = env.worker(&master);
+    let [mut here, mut there] = [&master, &worker].map(|node| Redis::connect(node.port).unwrap());
+    let id = there.pipeline(&["CLIENT SETNAME far", "CLIENT ID"])[1].text();
+    assert_eq!(here.query("CLIENT LIST").unwrap().text().matches("name=far ").count(), 1);
+    there.send(b"BLPOP jobs 0\r\n").unwrap();
+    let unblock = format!("CLIENT UNBLOCK {id}");
+    catstore_harness::wait_until("it is unblocked", || {
+        (here.query(&unblock).unwrap() == Value::Integer(1)).then_some(())
+    });
+    assert_eq!(there.read().unwrap(), Value::Nil);
+    assert_eq!(here.query("CLIENT KILL TYPE normal").unwrap(), Value::Integer(1));
+    assert!(there.query("PING").is_err());
+}

@@ -90,7 +90,7 @@ fn chunked_value_is_read_in_order_in_a_transaction_or_pipeline() {
 
 #[test]
 #[ignore = "make test-all"]
-fn partial_write_is_reported_as_an_unknown_outcome() {
+fn group_that_is_down_fails_only_the_commands_that_need_it() {
     let env = TestEnv::new();
     let first = env.server(&[]);
     let mut second = env.join_new_group(&first, &[]);
@@ -100,8 +100,8 @@ fn partial_write_is_reported_as_an_unknown_outcome() {
     second.kill();
     // `b` and `c` belong to the first group, `a` to the second.
     let mut client = Redis::connect(first.port).unwrap();
-    client.query("MSET b 1 a 1").unwrap().assert_error("ERR outcome");
-    client.query("DEL a b").unwrap().assert_error("ERR outcome");
+    client.query("MSET b 1 a 1").unwrap().assert_error("CROSSSLOT");
+    assert_eq!(client.query("GET b").unwrap(), Value::Nil);
     client.query("SET a 1").unwrap().assert_error("LOADING command not executed");
 
     // The results of a failed command must not be mistaken for those of the next one.
@@ -143,7 +143,6 @@ fn multi_across_groups_is_rejected_only_in_database_0() {
         reply.assert_error("CROSSSLOT");
         reply.assert_error("catstore database set 0 --whole");
         assert_eq!(client.query("EXISTS a b").unwrap(), Value::Integer(0));
-        assert_eq!(client.pipeline(&["MSET a 1 b 2", "DEL a b"]), [Value::ok(), Value::Integer(2)]);
         // The last one is in the second group.
         for database in [1, 15, 254] {
             client.query(&format!("SELECT {database}")).unwrap();

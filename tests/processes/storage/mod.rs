@@ -3,6 +3,7 @@
 mod absent_member;
 mod cold_reads;
 mod crash_durability;
+mod damaged_directory;
 mod data_corruption;
 mod format_compatibility;
 mod full_disk;

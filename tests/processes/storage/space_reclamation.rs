@@ -122,3 +122,18 @@ fn full_disk_accepts_writes_again_after_its_keys_expire() {
     run_on_keys(&server, 40_000, "EXPIRE", &[b"1"]);
     wait_until("writes are accepted again", || (put() < 300).then_some(()));
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn replica_at_rest_returns_to_the_documented_bound() {
+    const KEYS: u64 = 150;
+    let _heavy = catstore_harness::heavy_test();
+    let cluster = Cluster::start_with(&SHORT_HISTORY);
+    let mut rng = Rng::from_env();
+    let value = rng.bytes(MIB as usize);
+    for number in (0..KEYS).chain((0..4 * KEYS).map(|_| rng.below(KEYS))) {
+        cluster.server.put(format!("key{number}"), &value);
+    }
+    let bound = (2 * KEYS + 128) * MIB;
+    wait_until("the directory is within the bound", || (size(&cluster.server, "") <= bound).then_some(()));
+}

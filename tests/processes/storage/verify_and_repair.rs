@@ -1,15 +1,18 @@
 //! `catstore verify` detects bit flips in values and tables, repairs values from another replica, and reports
 //! keys that have no intact replica. Of replicas that differ, it stops only those in the minority.
 
+use catstore::internals::encoding::codec;
+use catstore::internals::kv::dump::export::{ExportPosition, ExportRequest};
 use catstore::internals::store::data_dir::DataDir;
 use catstore::internals::store::keys;
 use catstore::internals::store::state::{Generations, WriteBatch};
 use catstore_client::api::NodeKind;
-use catstore_harness::collections::create_samples;
+use catstore_harness::collections::{assert_same_keys, create_samples};
 use catstore_harness::fleet::worker_status;
-use catstore_harness::redis_client::{Redis, Value};
+use catstore_harness::redis_client::{Redis, Value, encode_command};
 use catstore_harness::{
-    Cluster, Fleet, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, free_port, list_files, wait_until,
+    Cluster, Fleet, Node, Rng, TestEnv, WAIT_TIMEOUT, corrupt_bytes, counter, free_port, list_files,
+    sleep_ms, wait_until,
 };
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -105,6 +108,102 @@ fn elements_of_collections_are_verified_and_repaired() {
     group.members[follower].stop();
     let dir = group.members[follower].worker_dir().display().to_string();
     assert!(group.env.run(&["verify", "--data", &dir]).assert_exit(5).stderr.contains("large-list"));
+}
+
+/// Flips a bit in each value of the node's log that starts with `marker`. Returns their number.
+fn corrupt_all(node: &Node, marker: &[u8]) -> usize {
+    let mut count = 0;
+    for path in list_files(&node.worker_dir().join("log")) {
+        let content = fs::read(&path).unwrap_or_default();
+        for (offset, _) in content.windows(marker.len()).enumerate().filter(|(_, bytes)| *bytes == marker) {
+            let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
+            file.write_all_at(b"#", offset as u64).unwrap();
+            count += 1;
+        }
+    }
+    count
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn one_corrupt_value_has_its_neighbors_repaired_for_every_job() {
+    const VALUES: usize = 600;
+    let mut group = Fleet::start(3, &[]);
+    let mut rng = Rng::from_env();
+    for job in ["get", "backup", "verify", "killed"] {
+        let leader = group.wait_stable();
+        let node = &group.members[leader];
+        let marker = format!("<value for {job}>");
+        let value = |number: usize| format!("{marker}{number:1000}");
+        let mut writes = Vec::new();
+        for number in 0..VALUES / 2 {
+            writes.push(vec!["SET".to_owned(), format!("{job}:{number}"), value(number)]);
+            writes.push(vec!["HSET".to_owned(), job.to_owned(), number.to_string(), value(number)]);
+        }
+        let mut redis = Redis::connect(node.port).unwrap();
+        redis.send(&writes.iter().flat_map(|write| encode_command(write)).collect::<Vec<u8>>()).unwrap();
+        assert!(writes.iter().all(|_| !matches!(redis.read().unwrap(), Value::Error(_))));
+        group.wait_for_catch_up();
+        if job == "killed" {
+            // The replica must not need these entries when it starts.
+            group.members[leader].stop();
+            group.members[leader].restart();
+            group.wait_stable();
+        }
+        let node = &group.members[leader];
+        let repaired = || counter(&node.get("/metrics").text(), "catstore_repaired_values_total") as usize;
+        let before = repaired();
+        assert!(corrupt_all(node, marker.as_bytes()) >= VALUES);
+
+        match job {
+            "get" => node.assert_value("get:150", value(150)),
+            "backup" => {
+                let archive = group.run(&["backup"]).assert_exit(0).stdout;
+                let copy = Cluster::start();
+                copy.env.run_with_input(&copy.server, &["restore"], &archive).assert_exit(0);
+                assert_same_keys(&mut redis, &mut Redis::connect(copy.server.port).unwrap(), &[job]);
+            }
+            "verify" => {
+                let output = group.run(&["verify"]).assert_exit(0).text();
+                assert!(output.contains(&format!("{VALUES} corrupt values repaired")), "{output}");
+            }
+            _ => {
+                // Both the member that repairs and one that it asks die at some point of the repair.
+                for victim in [leader, (leader + 1) % 3] {
+                    group.members[leader].request("POST", &format!("/verify/{leader}"), &[], None);
+                    sleep_ms(rng.below(300));
+                    group.members[victim].kill_and_restart();
+                    group.wait_stable();
+                }
+                group.run(&["verify"]).assert_exit(0);
+                (0..VALUES / 2).for_each(|number| {
+                    let path = format!("/kv/{job}:{number}?consistency=stale");
+                    assert_eq!(group.members[leader].get(&path).text(), value(number));
+                });
+                return;
+            }
+        }
+        wait_until(&format!("{job} has led to all repairs"), || {
+            (repaired() == before + VALUES).then_some(())
+        });
+    }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn snapshot_that_lacks_an_overwritten_value_ends_at_once() {
+    let group = Fleet::start(3, &[]);
+    let node = &group.members[group.wait_stable()];
+    let client = catstore_client::Client::connect(&format!("127.0.0.1:{}", node.port)).unwrap();
+    client.put("key", format!("<old value>{:1000}", "")).unwrap();
+    let snapshot = client.begin_backup(0).unwrap();
+    assert!(corrupt_all(node, b"<old value>") > 0);
+    client.put("key", "new").unwrap();
+
+    let request = codec::encode(&ExportRequest::Keys(ExportPosition::start(0, b""))).unwrap();
+    let error = client.read_backup(&snapshot, &request).unwrap_err();
+    assert_eq!(error.code(), catstore_client::error::ErrorCode::NotFound, "{error}");
+    group.run(&["backup"]).assert_exit(0);
 }
 
 /// The rows of sets, sorted sets and block strings exist only in the tables.

@@ -376,3 +376,20 @@ fn backup_keeps_its_snapshot_while_its_reader_stalls() {
     target.env.run_with_input(&target.server, &["restore"], &archive).assert_exit(0);
     assert_eq!(Redis::connect(target.server.port).unwrap().query("DBSIZE").unwrap(), Value::Integer(5000));
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn group_that_outgrows_the_temporary_directory_is_passed_on_in_order() {
+    let source = Cluster::start();
+    fill(&source.server, 10, 8000);
+    let Some(scratch) = catstore_harness::tmpfs::Tmpfs::mount(source.env.path("small"), "size=8m") else {
+        return;
+    };
+    let mut command = source.env.command(binary());
+    command.args(["backup", "--master", &source.server.address()]).env("TMPDIR", &scratch.path);
+    let archive = run_command(command, b"").assert_exit(0).stdout;
+
+    let target = Cluster::start();
+    target.env.run_with_input(&target.server, &["restore"], &archive).assert_exit(0);
+    assert_eq!(Redis::connect(target.server.port).unwrap().query("DBSIZE").unwrap(), Value::Integer(1000));
+}

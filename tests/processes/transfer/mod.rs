@@ -3,6 +3,7 @@
 mod backup_restore;
 mod continuous_backup;
 mod extreme_shapes;
+mod killed_jobs;
 mod live_import;
 mod malicious_archives;
 mod rdb_files;

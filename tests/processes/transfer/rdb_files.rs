@@ -230,3 +230,78 @@ fn set_that_repeats_a_member_is_rejected() {
     let lengths = Redis::connect(cluster.server.port).unwrap().pipeline(&["SCARD bad", "SCARD good"]);
     assert_eq!(lengths, [0, 2].map(Value::Integer));
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn strings_at_the_bounds_of_a_listpack_trailer_travel_to_and_from_every_server() {
+    let cluster = Cluster::start();
+    let mut ours = Redis::connect(cluster.server.port).unwrap();
+    for program in servers_to_test().into_iter().chain(catstore_harness::redis_client::current_redis()) {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("dump.rdb");
+        let name = file.to_str().unwrap();
+        let (_server, mut source) = start_server(&cluster.env, &program, &file);
+        for length in [125, 126, 16_377, 16_378, 16_379, 2_097_145, 2_097_146, 2_097_147] {
+            let text = "a".repeat(length);
+            source.call(&["XADD", "s", "*", &text, "Y", "body", &text, "paid", "Y"]);
+        }
+        source.pipeline(&["CONFIG SET rdbcompression no", "SAVE"]);
+        let saved = std::fs::read(&file).unwrap();
+        let is_current = !saved.windows(5).any(|bytes| bytes == b"aa\0\xff\xff");
+        cluster.run(&["import", name, "--yes"]).assert_exit(0);
+        let entries = source.query("XRANGE s - +").unwrap();
+        assert!(ours.query("XRANGE s - +").unwrap() == entries, "{program}");
+
+        assert!(cluster.run(&["export", name]).stderr.contains("--target older"));
+        assert!(std::fs::read(&file).unwrap() == saved);
+        cluster
+            .run(&["export", name, "--target", if is_current { "current" } else { "older" }])
+            .assert_exit(0);
+        let (_server, mut copy) = start_server(&cluster.env, &program, &file);
+        assert!(copy.query("XRANGE s - +").unwrap() == entries, "{program}");
+    }
+}
+
+#[test]
+fn only_padding_and_a_mark_may_follow_a_snapshot() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    let file = &cluster.env.path("dump.rdb").display().to_string();
+    redis.query("SET a 1").unwrap();
+    cluster.run(&["export", file]).assert_exit(0);
+    let snapshot = std::fs::read(file).unwrap();
+    let mark = [b'7'; 40];
+    for (between, follows) in
+        [(&b""[..], true), (&mark, true), (&[0; 5000], true), (&mark, false), (&[0; 5000], false)]
+    {
+        redis.query("DEL a").unwrap();
+        let input = [&snapshot[..], between, if follows { &snapshot[..] } else { b"\n" }].concat();
+        std::fs::write(file, input).unwrap();
+        let output = cluster.run(&["import", file]).assert_exit(if follows { 2 } else { 0 });
+        assert_eq!(redis.query("EXISTS a").unwrap(), Value::Integer((!follows).into()), "{}", output.stderr);
+    }
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn an_export_has_the_libraries_of_its_databases_or_fails() {
+    let [cluster, copy] = [(); 2].map(|()| Cluster::start());
+    let load = |database: &str, result: u32| {
+        let created = cluster.run(&["database", "create", database, "--json"]).assert_exit(0).json();
+        let mut redis = Redis::connect(cluster.server.port).unwrap();
+        redis.call(&["AUTH", created["token"].as_str().unwrap()]);
+        let source =
+            format!("#!lua name=cart\nredis.register_function('total', function() return {result} end)");
+        assert_eq!(redis.call(&["FUNCTION", "LOAD", &source]).text(), "cart");
+    };
+    let file = cluster.env.path("all.rdb");
+    let file = file.to_str().unwrap();
+    load("shop", 42);
+    load("staging", 42);
+    cluster.run(&["export", file]).assert_exit(0);
+    copy.run(&["import", file]).assert_exit(0);
+    assert_eq!(Redis::connect(copy.server.port).unwrap().query("FCALL total 0").unwrap(), Value::Integer(42));
+    load("other", 7);
+    assert!(cluster.run(&["export", file]).stderr.contains("different code"));
+    cluster.run(&["export", file, "--db", "other"]).assert_exit(0);
+}

@@ -68,7 +68,8 @@ fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
     });
     run(&cluster, "database set 0 --spread --yes", 0);
     // `a` and `b` are in different groups.
-    ask(&cluster, "MSET a old b old");
+    ask(&cluster, "SET a old");
+    ask(&cluster, "SET b old");
     load_library(&cluster, "old");
     let lines = save(&cluster, 2);
     for line in lines {
@@ -91,7 +92,7 @@ fn nothing_is_written_unless_the_operator_accepts_what_is_replaced() {
     cluster.env.run_with_input(&cluster.server, &["restore"], &archive).assert_exit(2);
 
     for (line, name) in lines.iter().zip(["first", "second"]) {
-        ask(&cluster, "DEL a b");
+        ask(&cluster, "FLUSHDB");
         for group in [0, 1] {
             assert!(run(&cluster, &format!("{line} --group {group}"), 0).text().contains("restored 1 key"));
         }

@@ -87,6 +87,20 @@ pub fn events(
             if layout.tables.iter().count() > 1 {
                 return Some("members moving to a new table");
             }
+            let can_be_packed =
+                matches!(meta.value_type, ValueType::Hash | ValueType::Set | ValueType::SortedSet);
+            if can_be_packed && layout.tables.iter().count() == 0 {
+                let is_compact = meta.size > keyspace.publish().config.max_packed_bytes as u64;
+                return Some(if is_compact {
+                    "collection is packed by its creation"
+                } else {
+                    "collection is packed"
+                });
+            }
+            let was_packed = state.get(row).ok().flatten().and_then(|old| layout_of(&old));
+            if can_be_packed && was_packed.is_some_and(|old| old.tables.iter().count() == 0) {
+                return Some("collection unpacked");
+            }
             if layout.root.id == 0 && layout.tables.iter().count() == 0 {
                 return None;
             }

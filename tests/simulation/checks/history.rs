@@ -2,31 +2,30 @@
 //!
 //! A transaction that returned an outcome enters the history as the client saw it. One that returned a definite
 //! error is left out, so any effect that it had makes the check fail. If its outcome is unknown, the [`Journal`]
-//! tells whether it was committed.
+//! tells whether it was committed. If so, it precedes whatever its client does with those slots afterwards.
 
 use crate::checks::collection_model::is_timeout;
-use crate::checks::model::{ExpiryTolerance, UNKNOWN_COUNT};
+use crate::checks::model::ExpiryTolerance;
 use crate::checks::serializability::{self, Operation};
 use crate::cluster::instrumented::{Execution, Journal};
 use crate::system::System;
-use catstore::internals::kv::{Atomicity, Command, Gather, Key, Outcome, Reply, StringCommand, Transaction};
+use catstore::internals::kv::{
+    Atomicity, Command, Key, KeyCommand, Outcome, Reply, StringCommand, Transaction,
+};
 use catstore_client::error::{ErrorCode, Result};
 use std::collections::BTreeMap;
 
 /// A pipeline as its client saw it.
 pub struct Pipeline {
     pub id: u64,
+    pub client: u64,
     pub invoked: u64,
-    /// The pipeline's reads and writes. The writes are distinct, and at most one may be split across groups.
+    /// The pipeline's reads and writes. The writes are distinct.
     pub transactions: Vec<Transaction>,
     /// The results so far, and when they were delivered.
     pub results: Vec<(u64, Result<Outcome>)>,
     /// For the last step of an upload, the `SET` that is equivalent to the whole upload.
     pub equivalent: Option<Transaction>,
-    /// Whether the router split a transaction. Only a split transaction may take effect non-atomically.
-    pub was_split: bool,
-    /// Whether the router contacted several groups. If so, ordering is guaranteed only within each slot.
-    pub spans_groups: bool,
 }
 
 /// Everything that the clients observed.
@@ -64,134 +63,89 @@ impl History {
     /// Checks that the history is strictly serializable.
     pub fn check(&self, journal: &Journal, tolerance: ExpiryTolerance) -> Result<(), String> {
         let mut operations = Vec::new();
+        let mut in_doubt = BTreeMap::new();
         for pipeline in &self.pipelines {
-            pipeline.add_operations(journal.executions(pipeline.id), &mut operations);
+            let in_doubt = in_doubt.entry(pipeline.client).or_default();
+            pipeline.add_operations(journal.executions(pipeline.id), in_doubt, &mut operations);
         }
         serializability::check(&operations, tolerance).map_err(|rejection| rejection.to_string())
     }
 }
 
 impl Pipeline {
-    fn add_operations(&self, executions: &[Execution], history: &mut Vec<Operation>) {
+    /// `in_doubt` has the positions in `history` of the client's writes whose outcome it was not told.
+    fn add_operations(
+        &self,
+        executions: &[Execution],
+        in_doubt: &mut Vec<usize>,
+        history: &mut Vec<Operation>,
+    ) {
         // The operations of this pipeline that its later transactions must follow.
         let mut ordered: Vec<usize> = Vec::new();
         for (position, transaction) in self.transactions.iter().enumerate() {
-            let (returned, parts) = match self.results.get(position) {
+            let mut predecessors = ordered.clone();
+            let (returned, outcome, sequence) = match self.results.get(position) {
                 Some((returned, Ok(outcome))) => {
-                    (*returned, self.atomic_parts(transaction, outcome, executions))
+                    let settled = in_doubt
+                        .iter()
+                        .filter(|earlier| share_a_slot(&history[**earlier].transaction, transaction));
+                    predecessors.extend(settled);
+                    ordered.push(history.len());
+                    (*returned, outcome.clone(), sequence_of(transaction, outcome, executions))
                 }
                 Some((_, Err(error))) if error.code() != ErrorCode::UnknownOutcome => continue,
-                _ => (u64::MAX, self.committed_parts(transaction, executions)),
+                _ => {
+                    let Some(execution) = commit_of(transaction, executions) else { continue };
+                    in_doubt.push(history.len());
+                    (u64::MAX, execution.outcome.clone(), execution.sequence)
+                }
             };
-            let first = history.len();
-            for (part, outcome, sequence) in parts {
-                let shares_slot = |earlier: &Transaction| {
-                    earlier.keys().any(|key| part.keys().any(|other| key.slot() == other.slot()))
-                };
-                let precedes =
-                    |earlier: &usize| !self.spans_groups || shares_slot(&history[*earlier].transaction);
-                let predecessors = ordered.iter().copied().filter(precedes).collect();
-                let transaction = self.equivalent.clone().unwrap_or(part);
-                history.push(Operation {
-                    transaction,
-                    outcome,
-                    invoked: self.invoked,
-                    returned,
-                    predecessors,
-                    sequence,
-                });
-            }
-            // A write with an unknown outcome may still be in flight while the pipeline continues.
-            if returned != u64::MAX {
-                ordered.extend(first..history.len());
-            }
+            let transaction = self.equivalent.as_ref().unwrap_or(transaction).clone();
+            history.push(Operation {
+                transaction,
+                outcome,
+                invoked: self.invoked,
+                returned,
+                predecessors,
+                sequence,
+            });
         }
-    }
-
-    fn is_fragment(&self, execution: &Execution) -> bool {
-        !self.transactions.contains(&execution.transaction)
-    }
-
-    /// Returns the parts of a completed transaction that must each be atomic, with their outcomes and sequence
-    /// numbers.
-    fn atomic_parts(
-        &self,
-        transaction: &Transaction,
-        outcome: &Outcome,
-        executions: &[Execution],
-    ) -> Vec<(Transaction, Outcome, u64)> {
-        let is_read = transaction.is_read_only();
-        let sequence_of = |matches: &dyn Fn(&Execution) -> bool| {
-            let mut matching = executions.iter().filter(|execution| matches(execution));
-            // The reply to a read comes from its last attempt, whereas a retried write takes effect on its
-            // first execution.
-            let found = if is_read {
-                matching.next_back()
-            } else {
-                matching.min_by_key(|execution| !execution.is_committed)
-            };
-            found.map(|execution| execution.sequence)
-        };
-        let whole =
-            sequence_of(&|execution| execution.transaction == *transaction && execution.outcome == *outcome);
-        let may_be_split =
-            self.was_split && transaction.atomicity == Atomicity::PerGroup && transaction.id.is_none();
-        let (Outcome::Executed(replies), true, None) = (outcome, may_be_split, whole) else {
-            return vec![(transaction.clone(), outcome.clone(), whole.unwrap_or(u64::MAX))];
-        };
-        let mut by_slot: BTreeMap<u16, (Vec<Command>, Vec<Reply>)> = BTreeMap::new();
-        for (command, reply) in
-            transaction.commands.iter().zip(replies).flat_map(|(command, reply)| scatter(command, reply))
-        {
-            let (commands, replies) = by_slot.entry(command.keys()[0].slot()).or_default();
-            commands.push(command);
-            replies.push(reply);
-        }
-        let to_part = |(commands, replies): (Vec<Command>, Vec<Reply>)| {
-            let sequence = sequence_of(&|execution| execution.transaction.commands.contains(&commands[0]));
-            (Transaction::atomic(commands), Outcome::Executed(replies.into()), sequence.unwrap_or(u64::MAX))
-        };
-        by_slot.into_values().map(to_part).collect()
-    }
-
-    /// Returns the committed parts of a transaction whose outcome the client does not know.
-    fn committed_parts(
-        &self,
-        transaction: &Transaction,
-        executions: &[Execution],
-    ) -> Vec<(Transaction, Outcome, u64)> {
-        if transaction.is_read_only() {
-            return Vec::new();
-        }
-        let committed = || {
-            executions
-                .iter()
-                .filter(|execution| execution.is_committed && !execution.transaction.is_read_only())
-        };
-        let fragments = committed()
-            .filter(|execution| transaction.atomicity == Atomicity::PerGroup && self.is_fragment(execution));
-        // A retry must not take effect again, so only the first execution counts.
-        let whole = committed().find(|execution| {
-            execution.transaction == *transaction && !is_timeout(transaction, &execution.outcome)
-        });
-        let to_part = |execution: &Execution| {
-            (execution.transaction.clone(), execution.outcome.clone(), execution.sequence)
-        };
-        fragments.chain(whole).map(to_part).collect()
     }
 }
 
-/// Splits a command and its reply by key.
-fn scatter(command: &Command, reply: &Reply) -> Vec<(Command, Reply)> {
-    let Some((commands, gather)) = command.scatter() else { return vec![(command.clone(), reply.clone())] };
-    let count = commands.len();
-    let share = |position: usize| match (gather, reply) {
-        (Gather::Concatenate, Reply::Array(all)) if all.len() == count => {
-            Reply::Array(vec![all[position].clone()])
-        }
-        (Gather::Sum, Reply::Integer(sum)) if *sum == count as i64 => Reply::Integer(1),
-        (Gather::Sum, Reply::Integer(sum)) if (1..count as i64).contains(sum) => UNKNOWN_COUNT,
-        _ => reply.clone(),
+fn share_a_slot(first: &Transaction, second: &Transaction) -> bool {
+    first.keys().any(|key| second.keys().any(|other| key.slot() == other.slot()))
+}
+
+/// Returns the sequence number of the execution that gave `transaction` its `outcome`, or `u64::MAX`.
+fn sequence_of(transaction: &Transaction, outcome: &Outcome, executions: &[Execution]) -> u64 {
+    let mut matching = executions
+        .iter()
+        .filter(|execution| execution.transaction == *transaction && execution.outcome == *outcome);
+    // The reply to a read comes from its last attempt, whereas a retried write takes effect on its first execution.
+    let mut found = if transaction.is_read_only() {
+        matching.next_back()
+    } else {
+        matching.min_by_key(|execution| !execution.is_committed)
     };
-    commands.into_iter().enumerate().map(|(position, command)| (command, share(position))).collect()
+    // A read that spans groups takes effect with the last of its shares that reads.
+    if found.is_none() && transaction.atomicity == Atomicity::PerGroup {
+        found = executions.iter().rfind(|execution| {
+            let share = &execution.transaction;
+            matches!(share.commands.first(), Some(Command::Key(KeyCommand::Versions(_))))
+                && share.keys().all(|key| transaction.keys().any(|other| other == key))
+        });
+    }
+    found.map_or(u64::MAX, |execution| execution.sequence)
+}
+
+/// Returns the committed execution of a transaction whose outcome the client does not know.
+fn commit_of<'a>(transaction: &Transaction, executions: &'a [Execution]) -> Option<&'a Execution> {
+    // A retry must not take effect again, so only the first execution counts.
+    executions.iter().find(|execution| {
+        execution.is_committed
+            && !transaction.is_read_only()
+            && execution.transaction == *transaction
+            && !is_timeout(transaction, &execution.outcome)
+    })
 }

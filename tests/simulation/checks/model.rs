@@ -15,9 +15,6 @@ use catstore::internals::kv::{
 use catstore::internals::store::record::checksum;
 use catstore_client::api::Condition;
 
-/// A placeholder for an unknown count, such as one group's share of a total. It matches any state.
-pub const UNKNOWN_COUNT: Reply = Reply::Integer(-1);
-
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Stored {
     value: Blob,
@@ -171,10 +168,17 @@ impl KeyState {
 }
 
 fn check_count(reply: &Reply, count: usize) -> Check {
-    ensure(*reply == Reply::Integer(count as i64) || *reply == UNKNOWN_COUNT)
+    ensure(*reply == Reply::Integer(count as i64))
 }
 
 impl Model {
+    /// Returns whether the states differ only in what is known of the versions.
+    pub fn has_data_of(&self, other: &Model) -> bool {
+        let data = |key: &KeyState| key.stored.as_ref().map(|stored| (stored.value.clone(), stored.expires));
+        self.collections == other.collections
+            && self.strings.iter().map(data).eq(other.strings.iter().map(data))
+    }
+
     /// Returns the keys that `transaction` accesses and that may have expired by `time`. Collection keys are
     /// numbered after the string keys.
     pub fn expirable_keys(&self, transaction: &Transaction, time: u64) -> Vec<usize> {

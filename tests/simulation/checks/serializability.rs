@@ -63,6 +63,8 @@ struct Search<'a> {
     /// The lowest sequence number in each suffix of `by_invocation`, including the empty one.
     lowest_sequences: Vec<u64>,
     is_done: Vec<bool>,
+    /// For each operation that never returned, those that have it as a predecessor.
+    successors: Vec<Vec<usize>>,
     tolerance: ExpiryTolerance,
     /// Whether to assume first that a key whose TTL has elapsed has expired, rather than that it still exists.
     prefers_expiry: bool,
@@ -123,7 +125,16 @@ fn search(history: &[Operation], tolerance: ExpiryTolerance, prefers_expiry: boo
     for (rank, position) in by_invocation.iter().enumerate().rev() {
         lowest_sequences[rank] = lowest_sequences[rank + 1].min(history[*position].sequence);
     }
+    let mut successors = vec![Vec::new(); history.len()];
+    for (position, operation) in history.iter().enumerate() {
+        for &earlier in
+            operation.predecessors.iter().filter(|earlier| history[**earlier].returned == u64::MAX)
+        {
+            successors[earlier].push(position);
+        }
+    }
     let mut search = Search {
+        successors,
         history,
         by_invocation,
         lowest_sequences,
@@ -212,9 +223,13 @@ impl Search<'_> {
         while level.moves.is_empty() {
             let position = *level.candidates.get(level.expanded)?;
             level.expanded += 1;
-            if !self.is_ready(position) {
+            // A request that is resolved can still arrive and be evaluated, as long as it has no effect.
+            let may_follow =
+                |earlier: &usize| self.is_done[*earlier] || !self.successors[*earlier].is_empty();
+            if !self.history[position].predecessors.iter().all(may_follow) {
                 continue;
             }
+            let is_overtaken = self.successors[position].iter().any(|later| self.is_done[*later]);
             // Expiry is invisible until a key is accessed, so try each subset of the keys that may have expired.
             let Operation { transaction, outcome, invoked, returned, .. } = &self.history[position];
             let latest = self.tolerance.latest_expiry_at(*returned);
@@ -229,7 +244,10 @@ impl Search<'_> {
                 let mut state = level.state.clone();
                 let expired = expirable.iter().enumerate().filter(|(bit, _)| subset >> bit & 1 == 1);
                 expired.for_each(|(_, number)| state.expire(*number));
-                if state.execute(transaction, outcome, *invoked) {
+                let before = is_overtaken.then(|| state.clone());
+                if state.execute(transaction, outcome, *invoked)
+                    && before.is_none_or(|before| before.has_data_of(&state))
+                {
                     level.moves.push((position, state));
                 }
             }

@@ -26,7 +26,7 @@ use catstore::internals::kv::{
 use catstore::internals::replica::raft::envelope::MASTERS;
 use catstore::internals::replica::{Leader, TermAnswer};
 use catstore::internals::router::{
-    Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, LocalMember,
+    Action, Attempt, AttemptId, AttemptResult, Destination, DispatchOptions, Dispatcher, Doubts, LocalMember,
     PeerHints, PortionLimits, Routes, Sessions, WorkerIdentity,
 };
 use catstore_client::api::{ClusterView, RaftRole};
@@ -39,6 +39,7 @@ pub struct Client {
     view: ClusterView,
     hints: PeerHints,
     sessions: Sessions,
+    doubts: Doubts,
     /// Whether the view should be refreshed before the next step.
     needs_route_refresh: bool,
     running: Option<Running>,
@@ -112,11 +113,14 @@ struct Running {
     dispatcher: Dispatcher,
     /// The worker that routes the pipeline, if any.
     host: Option<u64>,
-    first_group: Option<u32>,
     /// The outstanding attempts by their number.
     attempts: BTreeMap<u64, AttemptId>,
     /// Whether an attempt ended without a reply.
     has_lost_attempt: bool,
+    /// Whether the last attempt checks the keys of a read that spans groups.
+    is_checking: bool,
+    /// Whether the last attempt went to the replica of `host`.
+    is_local: bool,
 }
 
 impl World {
@@ -153,13 +157,17 @@ impl World {
             Some(Response::Executed { response, relayed_to }) => {
                 match response.stop {
                     Some(Stop::NotOwner { .. }) => self.sys.count("request sent to wrong group"),
-                    Some(Stop::Whole) => self.sys.count("shares joined"),
                     Some(Stop::Yield) => self.sys.count("pipeline yielded"),
                     Some(Stop::Blocked { .. }) => self.sys.count("blocking command renewed"),
                     Some(Stop::Retry(_) | Stop::Throttled) => {
                         self.sys.count("request deferred by a migration")
                     }
-                    None => {}
+                    Some(Stop::Whole) | None => {}
+                }
+                if let [Ok(Outcome::PreconditionFailed { .. }), ..] = response.results[..]
+                    && running.is_checking
+                {
+                    self.sys.count("spread read repeated");
                 }
                 AttemptResult::Executed { response, leader: relayed_to.and_then(index_of) }
             }
@@ -190,10 +198,11 @@ impl World {
 }
 
 impl Running {
-    /// Gives up on an attempt. If the attempt is parked, the worker may or may not learn of the cancellation.
+    /// Gives up on an attempt. That cancels a local one. If a remote one is parked, the worker may or may not
+    /// learn of the cancellation.
     fn lose_attempt(&mut self, sys: &mut System, client: u64, attempt: u64) {
         self.has_lost_attempt = true;
-        if matches!(self.purpose, Purpose::Block) && sys.one_in(2) {
+        if self.is_local || matches!(self.purpose, Purpose::Block) && sys.one_in(2) {
             sys.cancelled.insert((client, attempt));
         }
     }
@@ -207,6 +216,7 @@ impl Client {
             view: ClusterView::default(),
             hints: PeerHints::default(),
             sessions: Sessions::new(number + 1),
+            doubts: Doubts::default(),
             needs_route_refresh: true,
             running: None,
             follow_up: None,
@@ -406,18 +416,20 @@ impl Client {
             Some(_) => access::Caller::admin(),
             None => access::Caller::with_role(Role::Write),
         };
+        if sys.bug == Bug::DoubtForgotten {
+            self.doubts = Doubts::default();
+        }
         let mut dispatched = transactions.clone();
         if sys.bug == Bug::ReorderedPipeline && dispatched.len() > 1 {
             dispatched.swap(0, 1);
         }
         let pipeline = Pipeline {
             id: history.next_id(),
+            client: self.number,
             invoked: sys.now,
             transactions,
             results: Vec::new(),
             equivalent: if let Purpose::FinishUpload(set) = &purpose { Some(set.clone()) } else { None },
-            was_split: false,
-            spans_groups: false,
         };
         let dispatcher = if let Purpose::Block = purpose {
             if dispatched[0].commands[0].block_timeout_ms() == Some(0) || sys.one_in(10) {
@@ -436,9 +448,10 @@ impl Client {
             purpose,
             dispatcher,
             host,
-            first_group: None,
             attempts: BTreeMap::new(),
             has_lost_attempt: false,
+            is_checking: false,
+            is_local: false,
         });
     }
 
@@ -447,7 +460,13 @@ impl Client {
         let number = self.number;
         while let Some(running) = &mut self.running {
             let local = running.host.and_then(|host| local_member(workers, host));
-            let routes = Routes { view: &self.view, local, hints: &self.hints, sessions: &self.sessions };
+            let routes = Routes {
+                view: &self.view,
+                local,
+                hints: &self.hints,
+                sessions: &self.sessions,
+                doubts: &self.doubts,
+            };
             let action = running.dispatcher.poll(Duration::from_micros(sys.now), &routes);
             self.needs_route_refresh |=
                 running.dispatcher.take_needs_route_refresh() || self.view.slots.ranges().is_empty();
@@ -479,15 +498,19 @@ impl Client {
         self.last_attempt += 1;
         let client = self.number;
         let attempt = self.last_attempt;
-        let pipeline = &mut running.pipeline;
+        let pipeline = &running.pipeline;
         running.attempts.insert(attempt, id);
-        pipeline.spans_groups |= *running.first_group.get_or_insert(group) != group;
         let is_blocking = request.as_blocking().is_some();
         if let Some(Command::Resolve(_)) = request.transactions[0].commands.first() {
-            sys.count("lost attempt resolved");
-        } else if !is_blocking {
-            pipeline.was_split |=
-                request.transactions.iter().any(|sent| !pipeline.transactions.contains(sent));
+            sys.count(if running.has_lost_attempt { "lost attempt resolved" } else { "doubt settled" });
+        }
+        running.is_local = destination == Destination::Local;
+        running.is_checking = request.transactions[0].commands.is_empty();
+        if running.is_checking {
+            sys.count("spread read checked");
+            if sys.bug == Bug::SpreadReadUnchecked {
+                request.transactions.iter_mut().for_each(|check| check.preconditions.clear());
+            }
         }
         if sys.bug == if is_blocking { Bug::PopWithoutReceipt } else { Bug::WriteWithoutReceipt } {
             request.receipt = None;
@@ -541,9 +564,6 @@ impl Client {
         };
         if sys.bug == Bug::ReorderedPipeline && pipeline.results.len() > 1 {
             pipeline.results.swap(0, 1);
-        }
-        if pipeline.was_split {
-            sys.count("transaction scattered");
         }
         for (transaction, (_, result)) in pipeline.transactions.iter().zip(&pipeline.results) {
             match result {

@@ -5,8 +5,8 @@ use crate::clients::keys::{self, KEY_COUNT, key};
 use crate::system::System;
 use catstore::internals::encoding::codec::Blob;
 use catstore::internals::kv::{
-    Atomicity, Command, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery,
-    Precondition, Set, StringCommand, Transaction, Ttl,
+    Command, Expected, ExpireFlags, Expiry, Key, KeyCommand, KeyspaceCommand, ListQuery, Precondition, Set,
+    StringCommand, Transaction, Ttl,
 };
 use catstore_client::api::Condition;
 
@@ -157,13 +157,7 @@ impl<'a> Generator<'a> {
         let mut transactions: Vec<Transaction> = Vec::new();
         for _ in 0..self.sys.between(2, max_length) {
             let next = if self.sys.one_in(6) { self.multi() } else { Transaction::single(self.command()) };
-            let conflicts = |earlier: &Transaction| {
-                // One part of a split transaction must not be mistaken for another write.
-                let may_split =
-                    [earlier, &next].map(|transaction| transaction.atomicity == Atomicity::PerGroup);
-                !earlier.is_read_only() && (*earlier == next || may_split == [true; 2])
-            };
-            if next.is_read_only() || !transactions.iter().any(conflicts) {
+            if next.is_read_only() || !transactions.contains(&next) {
                 transactions.push(next);
             }
         }

@@ -73,6 +73,7 @@ fn input<'a>(
         databases: &assignments.databases,
         cluster_version: assignments.cluster_version,
         rate: sys.faults_enabled.then_some(4000),
+        has_clients: true,
     }
 }
 

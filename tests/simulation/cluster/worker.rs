@@ -61,7 +61,9 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         kv::execute_script_call
     };
     let scripts = kv::ScriptConfig { handler: Some(handler), real_time: false, isolates_compiler: false };
-    let defaults = kv::Config { scripts, ..kv::Config::default() };
+    let max_packed_bytes = sys.between(0, 60) as usize;
+    let max_compact_bytes = max_packed_bytes + sys.between(0, 120) as usize;
+    let defaults = kv::Config { scripts, max_packed_bytes, max_compact_bytes, ..kv::Config::default() };
     if sys.one_in(4) {
         // Only these seeds have the budget for large collections, and for moving their members.
         return kv::Config { max_ignored_tombstones: 1, max_tombstones_per_row: 0, ..defaults };
@@ -92,7 +94,6 @@ pub fn random_config(sys: &mut System) -> kv::Config {
         batch_bytes: sys.between(100, 2000) as usize,
         batch_work_bytes: sys.between(100, 2000),
         step_rows: sys.between(3, 30) as usize,
-        max_packed_bytes: sys.between(0, 30) as usize,
         max_inline_delete_rows: sys.between(0, 6),
         ..defaults
     }

@@ -93,6 +93,10 @@ pub enum Bug {
     ReplyBeforeCommit,
     /// `MGET` reads its keys from two different snapshots.
     TornRead,
+    /// A read of several groups does not check that its keys are unchanged.
+    SpreadReadUnchecked,
+    /// A node does not settle a write whose outcome it has reported as unknown.
+    DoubtForgotten,
     /// The first two transactions of a pipeline are swapped.
     ReorderedPipeline,
     /// Writes are evaluated even if their slot is frozen.
@@ -127,10 +131,16 @@ pub enum Bug {
     FloorTooLow,
     /// Readers see a floor that is too high, which hides the first keys after a flush.
     FloorTooHigh,
+    /// Subscribers stay connected after a gap.
+    GapIgnored,
+    /// A message is acknowledged although no other node has it.
+    NoWitness,
+    /// A leader commits messages without having told the others that it does.
+    OpenEndUnannounced,
 }
 
 /// Each bug and the profile whose seeds are searched for it. An empty name searches all seeds.
-const BUGS: [(Bug, &str); 60] = [
+const BUGS: [(Bug, &str); 65] = [
     (Bug::WatchIgnoresBarrier, "migrations"),
     (Bug::WatchMissesNewGroup, "migrations"),
     (Bug::WatchImportedRows, "migrations"),
@@ -174,6 +184,8 @@ const BUGS: [(Bug, &str); 60] = [
     (Bug::AcknowledgedBeforeSync, ""),
     (Bug::ReplyBeforeCommit, "reads"),
     (Bug::TornRead, ""),
+    (Bug::SpreadReadUnchecked, "migrations"),
+    (Bug::DoubtForgotten, ""),
     (Bug::ReorderedPipeline, ""),
     (Bug::WriteToFrozenSlot, "migrations"),
     (Bug::PopWithoutReceipt, ""),
@@ -191,6 +203,9 @@ const BUGS: [(Bug, &str); 60] = [
     (Bug::DepartureOutlivesView, "migrations"),
     (Bug::FloorTooLow, ""),
     (Bug::FloorTooHigh, ""),
+    (Bug::GapIgnored, ""),
+    (Bug::NoWitness, ""),
+    (Bug::OpenEndUnannounced, ""),
 ];
 
 /// Maximum number of seeds to try per bug.

@@ -5,5 +5,6 @@
 pub mod bootstrap;
 pub mod databases;
 pub mod routes;
+pub mod subscribers;
 pub mod ttl_renewal;
 pub mod upgrade;

@@ -8,7 +8,7 @@ use crate::world::World;
 use catstore::internals::access::Caller;
 use catstore::internals::kv::{Key, StringCommand, Transaction};
 use catstore::internals::router::{
-    Action, DispatchOptions, Dispatcher, LocalMember, PeerHints, Routes, Sessions,
+    Action, DispatchOptions, Dispatcher, Doubts, LocalMember, PeerHints, Routes, Sessions,
 };
 use catstore_client::api::ClusterView;
 use std::time::Duration;
@@ -72,8 +72,13 @@ fn check_first_attempt(
 ) -> Result<(), String> {
     let reads = Transaction::atomic(keys.iter().map(|key| StringCommand::Get(key.clone()).into()));
     let options = DispatchOptions::new(Duration::from_secs(9));
-    let routes =
-        Routes { view, local: Some(local), hints: &PeerHints::default(), sessions: &Sessions::new(1) };
+    let routes = Routes {
+        view,
+        local: Some(local),
+        hints: &PeerHints::default(),
+        sessions: &Sessions::new(1),
+        doubts: &Doubts::default(),
+    };
     match Dispatcher::new(Caller::admin(), vec![reads], options).poll(Duration::ZERO, &routes) {
         Action::Send(attempts) if attempts.iter().all(|attempt| attempt.group == owner) => Ok(()),
         // The worker waits for its own group to elect a leader.

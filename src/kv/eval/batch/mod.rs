@@ -34,6 +34,8 @@ use std::sync::atomic::Ordering;
 
 /// An entry is allocated with the size of the previous one, up to this many bytes.
 const MAX_PREALLOCATED_BYTES: usize = 256 << 10;
+/// At most this many bytes of withdrawals wait for an entry.
+const MAX_WAITING_WITHDRAWALS: usize = 256 << 10;
 /// A long transaction is logged if it takes this many microseconds.
 const LOGGED_EVALUATION_US: u64 = 1_000_000;
 
@@ -134,12 +136,22 @@ impl<'a> Batch<'a> {
 
         // Run the commands. Their rows, and the receipt if they had an effect, stay pending in the overlay.
         let work_before = budget.work_bytes();
+        let room = MAX_WAITING_WITHDRAWALS.saturating_sub(self.hints.withdrawals.len());
         let deletions = Some(&mut self.hints.deletions);
         let mut txn =
             Txn::new(&self.environment, &request.caller, budget, &self.state, &mut self.overlay, deletions);
+        txn.withdrawal_history = Some(&mut self.hints.withdrawal_history);
         let has_disk_space = || self.space.would_admit(true);
         let result = execute::catch_panic(|| {
             let mut outcome = run(&mut txn, transaction, entry_capacity, &mut self.shortages, body)?;
+            if transaction
+                .commands
+                .iter()
+                .any(|command| matches!(command, Command::Undo(_) | Command::Internal(_)))
+            {
+                txn.withdrawals.clear();
+            }
+            txn.log_withdrawals(room)?;
             // Reads keep working when not even deletions are admitted. No migration makes progress then either.
             if let Some(example) = txn.take_whole_use()
                 && self.space.would_admit(false)
@@ -158,7 +170,14 @@ impl<'a> Batch<'a> {
         });
         let result = result
             .and_then(|outcome| reserve_reply(&txn, request, &outcome, &mut self.memory).map(|()| outcome));
-        let changes = txn.into_changes();
+        let mut changes = txn.into_changes();
+        if result.is_err() {
+            changes.withdrawals.clear();
+        }
+        for withdrawal in changes.withdrawals.drain(..) {
+            let item = EntryItem::Instruction(Instruction::Withdrawn(Box::new(withdrawal)));
+            item.append_to(&mut self.hints.withdrawals).map_err(Failure::Storage)?;
+        }
         self.work_bytes += budget.work_bytes() - work_before;
         self.messages = std::mem::take(&mut self.overlay.messages);
 
@@ -250,6 +269,7 @@ impl<'a> Batch<'a> {
                     | Instruction::Origin(_)
                     | Instruction::AdvanceExpiryCursor(_)
                     | Instruction::Flush(_)
+                    | Instruction::Withdrawn(_)
             )
         };
         !self.sealed
@@ -415,6 +435,8 @@ impl<'a> Batch<'a> {
             InternalCommand::CleanDatabase { database, .. } => Some(*database),
             _ => return,
         };
+        // This is the timer of the withdrawals that no other entry has taken along.
+        self.has_effects |= !self.hints.withdrawals.is_empty();
         let has_more =
             matches!(result, Ok(Outcome::Executed(replies)) if replies[..] == [Reply::from_bool(true)]);
         self.hints.record_cleanup(database, self.environment.now, has_more);
@@ -500,6 +522,9 @@ impl<'a> Batch<'a> {
             }
             if let Ok(outcome) = &result {
                 size.add(outcome, &self.messages);
+                if transaction.is_vain_attempt(&result) {
+                    response.stop = Some(Stop::Yield);
+                }
                 if !self.messages.is_empty() {
                     response.publications.add(
                         position,
@@ -632,6 +657,7 @@ impl Evaluator<Keyspace> for Batch<'_> {
             return Ok(Proposal::default());
         }
         let mut payload = self.overlay.take_payload(self.environment.view)?;
+        payload.append(&mut self.hints.withdrawals);
         self.append_derived_rows(&mut payload)?;
         self.hints.expected_entry_bytes = payload.len().min(MAX_PREALLOCATED_BYTES);
         let (_, body) = parse_payload(&payload, entry::FORMAT)?;

@@ -171,6 +171,7 @@ impl Pair {
             databases: &Default::default(),
             cluster_version: 0,
             rate: None,
+            has_clients: true,
         };
         let step = match self.migrator.next(&inputs) {
             MigratorAction::WaitUntil(until) => {
@@ -567,6 +568,7 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
             databases: &Default::default(),
             cluster_version: 0,
             rate: None,
+            has_clients: true,
         };
         match migrator.next(&inputs) {
             MigratorAction::Send(out, at) => {
@@ -588,6 +590,51 @@ fn writes_are_throttled_during_the_copy_only_if_inserts_outpace_it() {
         }
     }
     assert_eq!(limits[..3], [5, 10, 15]);
+}
+
+#[test]
+fn a_copy_pauses_only_for_clients_or_a_limit() {
+    let out = Outgoing {
+        id: 1,
+        slots: half(),
+        to: 1,
+        phase: OutPhase::Transferring,
+        first: 0,
+        is_source_promoted: false,
+    };
+    let migrations = Migrations { outgoing: Some(out.clone()), ..Migrations::default() };
+    let control = ControlState { migrations, ..ControlState::default() };
+    for (has_clients, rate, resumes_at) in
+        [(false, None, None), (true, None, Some(60)), (false, Some(10_000), Some(100))]
+    {
+        let mut inputs = Inputs {
+            is_whole: false,
+            now: 0,
+            group: 0,
+            incarnation: 1,
+            promoted_incarnation: 0,
+            control: &control,
+            version: 0,
+            bytes: 10_000,
+            outgoing_task: None,
+            incoming_task: None,
+            next_migration_id: 2,
+            slots: None,
+            databases: &Default::default(),
+            cluster_version: 0,
+            rate,
+            has_clients,
+        };
+        let mut migrator = Migrator::default();
+        let MigratorAction::Send(_, at) = migrator.next(&inputs) else { panic!("the copy has not begun") };
+        let next = TransferPosition::Copy(vec![1]);
+        let chunk = TransferChunk { rows: Vec::new(), next: next.clone(), bytes: 1000, clock: 0, index: 0 };
+        migrator.import(&inputs, out.clone(), at, chunk);
+        inputs.now = 30;
+        migrator.on_reply(&inputs, TargetState::Receiving(next.clone()));
+        let expected = resumes_at.map_or(MigratorAction::Send(out.clone(), next), MigratorAction::WaitUntil);
+        assert_eq!(migrator.next(&inputs), expected);
+    }
 }
 
 #[test]

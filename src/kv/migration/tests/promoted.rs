@@ -143,6 +143,7 @@ impl World {
             databases: &Default::default(),
             cluster_version: 0,
             rate: None,
+            has_clients: true,
         };
         let action = self.migrators[group].next(&inputs);
         let (to, step) = match action {

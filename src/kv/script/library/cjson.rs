@@ -11,9 +11,22 @@ pub(super) struct Settings {
     encode_depth: usize,
     decode_depth: usize,
     precision: usize,
-    encodes_invalid_numbers: bool,
+    invalid_numbers: InvalidNumbers,
+    decodes_invalid_numbers: bool,
     /// Whether an excessively sparse array is encoded as an object instead of causing an error.
     converts_sparse_arrays: bool,
+    /// An array is that sparse if its length exceeds both this many times its elements, and `sparse_safe`. A ratio of
+    /// 0 allows any array.
+    sparse_ratio: usize,
+    sparse_safe: usize,
+}
+
+/// How NaN and the infinities are encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum InvalidNumbers {
+    Error,
+    Text,
+    Null,
 }
 
 impl Default for Settings {
@@ -22,8 +35,11 @@ impl Default for Settings {
             encode_depth: MAX_DEPTH,
             decode_depth: MAX_DEPTH,
             precision: 14,
-            encodes_invalid_numbers: false,
+            invalid_numbers: InvalidNumbers::Error,
+            decodes_invalid_numbers: true,
             converts_sparse_arrays: false,
+            sparse_ratio: 2,
+            sparse_safe: 10,
         }
     }
 }
@@ -54,22 +70,47 @@ pub(super) fn define(cjson: &Module<'_>) -> mlua::Result<()> {
     limit("decode_max_depth", MAX_DEPTH, |settings| &mut settings.decode_depth)?;
     limit("encode_number_precision", 14, |settings| &mut settings.precision)?;
 
-    let switch = |name, field: fn(&mut Settings) -> &mut bool| {
-        cjson.define(name, move |_, context, value: Value| {
+    cjson.define("encode_invalid_numbers", |lua, context, value: Value| {
+        let mut settings = context.json.get();
+        settings.invalid_numbers = match switch(&value) {
+            _ if value.as_string().is_some_and(|word| *word == "null") => InvalidNumbers::Null,
+            Some(true) => InvalidNumbers::Text,
+            Some(false) => InvalidNumbers::Error,
+            None => settings.invalid_numbers,
+        };
+        context.json.set(settings);
+        match settings.invalid_numbers {
+            InvalidNumbers::Null => lua.create_string("null").map(Value::String),
+            other => Ok(Value::Boolean(other == InvalidNumbers::Text)),
+        }
+    })?;
+    cjson.define("decode_invalid_numbers", |_, context, value: Value| {
+        let mut settings = context.json.get();
+        settings.decodes_invalid_numbers = switch(&value).unwrap_or(settings.decodes_invalid_numbers);
+        context.json.set(settings);
+        Ok(settings.decodes_invalid_numbers)
+    })?;
+    cjson.define(
+        "encode_sparse_array",
+        |_, context, (value, ratio, safe): (Value, Option<usize>, Option<usize>)| {
             let mut settings = context.json.get();
-            match value {
-                Value::Boolean(enabled) => *field(&mut settings) = enabled,
-                Value::String(word) => *field(&mut settings) = word != "off",
-                _ => {}
-            }
+            settings.converts_sparse_arrays = switch(&value).unwrap_or(settings.converts_sparse_arrays);
+            settings.sparse_ratio = ratio.unwrap_or(settings.sparse_ratio);
+            settings.sparse_safe = safe.unwrap_or(settings.sparse_safe);
             context.json.set(settings);
-            Ok(*field(&mut settings))
-        })
-    };
-    switch("encode_invalid_numbers", |settings| &mut settings.encodes_invalid_numbers)?;
-    switch("encode_sparse_array", |settings| &mut settings.converts_sparse_arrays)?;
-    cjson.define("encode_keep_buffer", |_, _, ()| Ok(true))?;
-    cjson.define("decode_invalid_numbers", |_, _, ()| Ok(true))
+            Ok((settings.converts_sparse_arrays, settings.sparse_ratio, settings.sparse_safe))
+        },
+    )?;
+    cjson.define("encode_keep_buffer", |_, _, value: Value| Ok(switch(&value).unwrap_or(true)))
+}
+
+/// Returns the new state of an option, or `None` if the script only asks for it.
+fn switch(value: &Value) -> Option<bool> {
+    match value {
+        Value::Boolean(enabled) => Some(*enabled),
+        Value::String(word) => Some(*word != "off"),
+        _ => None,
+    }
 }
 
 struct Encoder<'a> {
@@ -99,10 +140,17 @@ impl Encoder<'_> {
     }
 
     fn number(&mut self, number: f64) -> mlua::Result<()> {
-        if !number.is_finite() && !self.settings.encodes_invalid_numbers {
-            return fail("Cannot serialise number: must not be NaN or Inf");
+        self.write(self.number_text(number)?.as_bytes())
+    }
+
+    fn number_text(&self, number: f64) -> mlua::Result<String> {
+        match self.settings.invalid_numbers {
+            InvalidNumbers::Error if !number.is_finite() => {
+                fail("Cannot serialise number: must not be NaN or Inf")
+            }
+            InvalidNumbers::Null if !number.is_finite() => Ok("null".into()),
+            _ => Ok(format_number(number, self.settings.precision)),
         }
-        self.write(format_number(number, self.settings.precision).as_bytes())
     }
 
     fn string(&mut self, mut rest: &[u8]) -> mlua::Result<()> {
@@ -139,9 +187,7 @@ impl Encoder<'_> {
             self.write(std::mem::replace(&mut separator, b","))?;
             match key {
                 Item::String(name) => self.string(name)?,
-                Item::Number(number) => {
-                    self.string(format_number(number, self.settings.precision).as_bytes())?
-                }
+                Item::Number(number) => self.string(self.number_text(number)?.as_bytes())?,
                 _ => {
                     let kind = key.type_name();
                     return fail(format_args!(
@@ -157,8 +203,11 @@ impl Encoder<'_> {
 
     /// Returns the length of `table` if it is encoded as an array. An empty table is encoded as an object.
     fn array_length(&self, table: Table<'_>) -> mlua::Result<Option<usize>> {
+        let Settings { sparse_ratio, sparse_safe, .. } = self.settings;
         match super::array_shape(table, self.context)? {
-            (count, Some(length)) if length > 10 && length > 2 * count => {
+            (count, Some(length))
+                if sparse_ratio > 0 && length > sparse_safe.max(count.saturating_mul(sparse_ratio)) =>
+            {
                 if self.settings.converts_sparse_arrays {
                     return Ok(None);
                 }
@@ -231,6 +280,9 @@ impl<'a> Decoder<'a> {
             b"true" => stack.push_boolean(true),
             b"false" => stack.push_boolean(false),
             b"null" => stack.push_null(),
+            _ if is_invalid_number(word) && !self.context.json.get().decodes_invalid_numbers => {
+                return self.expected("value");
+            }
             _ => match str::from_utf8(word).ok().and_then(|word| word.parse().ok()) {
                 Some(number) => stack.push_number(number),
                 None => return self.expected("value"),
@@ -308,4 +360,13 @@ fn unescape(text: &[u8]) -> Option<(char, usize)> {
     };
     let character = char::decode_utf16([0, 6].into_iter().map_while(unit_at)).next()?.ok()?;
     Some((character, 6 * character.len_utf16()))
+}
+
+/// Returns whether `word` begins like a number that JSON forbids, such as `+1`, `01` or `nan`.
+fn is_invalid_number(word: &[u8]) -> bool {
+    match word.strip_prefix(b"-").unwrap_or(word) {
+        [b'0', next, ..] => next.is_ascii_digit(),
+        [first, ..] => *first == b'+' || first.is_ascii_alphabetic(),
+        [] => false,
+    }
 }

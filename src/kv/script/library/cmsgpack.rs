@@ -52,6 +52,10 @@ fn unpack_from(
         return fail(format_args!("Start offset {offset} greater than input length {}.", input.len()));
     };
     let mut decoder = Decoder { context, input: rest };
+    // Redis takes this for `unpack`.
+    if limit == 0 && start == 0 {
+        return decoder.values(stack, usize::MAX);
+    }
     decoder.values(stack, limit)?;
     let next = if decoder.input.is_empty() { -1.0 } else { (input.len() - decoder.input.len()) as f64 };
     stack.push_number(next);

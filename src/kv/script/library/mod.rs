@@ -80,13 +80,13 @@ impl Context {
         Ok(())
     }
 
-    /// Returns a number in `0.0..1.0`, from the SplitMix64 generator.
+    /// Returns a number in `0.0..1.0`. As in Redis, it comes from the generator of POSIX's `lrand48`, so that a seed
+    /// gives the same sequence.
     fn random(&self) -> f64 {
-        let mut bits = self.random_state.get().wrapping_add(0x9e37_79b9_7f4a_7c15);
-        self.random_state.set(bits);
-        bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        ((bits ^ (bits >> 31)) >> 11) as f64 / (1_u64 << 53) as f64
+        const MAX: u64 = i32::MAX as u64;
+        let state = self.random_state.get().wrapping_mul(0x5_deec_e66d).wrapping_add(11) & ((1 << 48) - 1);
+        self.random_state.set(state);
+        ((state >> 17) % MAX) as f64 / MAX as f64
     }
 }
 
@@ -277,7 +277,7 @@ fn define_host(host: &Module<'_>) -> mlua::Result<()> {
         Ok((context.random() * (high - low + 1.0)).floor() + low)
     })?;
     host.define("randomseed", |_, context, seed: f64| {
-        context.random_state.set(seed as i64 as u64);
+        context.random_state.set(u64::from(seed as i64 as u32) << 16 | 0x330e);
         Ok(())
     })?;
     host.define("set_resp3", |_, context, resp3: bool| {

@@ -7,6 +7,7 @@ local host, bit, cjson, cmsgpack, struct, function_flags = ...
 
 local error, getmetatable, next, pcall, rawget, rawlen = error, getmetatable, next, pcall, rawget, rawlen
 local select, setmetatable, tonumber, tostring, type, xpcall = select, setmetatable, tonumber, tostring, type, xpcall
+local insert, rawset = table.insert, rawset
 local concat, freeze, sort, unpack = table.concat, table.freeze, table.sort, table.unpack
 local find, gmatch, gsub, match, sub = string.find, string.gmatch, string.gsub, string.match, string.sub
 local assert, lower, setfenv = assert, string.lower, setfenv
@@ -163,23 +164,76 @@ local function is_large(text, pattern)
     return type(pattern) == "string" and (type(text) == "string" and #text or 32) * #pattern > MAX_MATCH_STEPS
 end
 
+local LETTERS = { g = "g", G = "G" }
+
+-- In Lua 5.1, a pattern ends at a zero byte, and `%g` is just a letter.
+local function old_pattern(pattern)
+    if type(pattern) ~= "string" or not find(pattern, "[%zgG]") then
+        return pattern
+    end
+    return (gsub(match(pattern, "^%Z*"), "%%(.)", LETTERS))
+end
+
+-- Lua 5.1 has 64 bits for a position in a string.
+local function clamp(index)
+    return index and max(min(index, MAX_INDEX), -MAX_INDEX)
+end
+
+-- In Lua 5.1, a search that would start beyond the end starts at the end.
+local function old_start(text, start)
+    return start and clamp(min(start, len(text) + 1))
+end
+
 -- The matcher has checkpoints, except while it tests a run of characters against a set.
 local function matcher(body)
     return function(text, pattern, ...)
         if is_large(text, pattern) and find(pattern, "[", 1, true) then
             host.pattern_too_expensive()
         end
-        return body(text, pattern, ...)
+        return body(text, old_pattern(pattern), ...)
     end
 end
 
-local strings = pick(string, "len lower rep reverse sub upper")
+local strings = pick(string, "len lower rep reverse upper")
 globals.string = strings
 strings.char = variadic(string.char)
-strings.gmatch, strings.gsub, strings.match = matcher(gmatch), matcher(gsub), matcher(match)
+strings.gmatch = matcher(gmatch)
+
+local function old_escape(character)
+    return character == "" and "\0" or not find(character, "[%d%%]") and character
+end
+
+strings.gsub = matcher(function(text, pattern, replacement, count)
+    -- In Lua 5.1, `%` in a replacement may precede any character, or the end.
+    if type(replacement) == "string" and find(replacement, "%", 1, true) then
+        replacement = gsub(replacement, "%%(.?)", old_escape)
+    end
+    return gsub(text, pattern, replacement, count and bit.tobit((modf(count))))
+end)
+strings.match = matcher(function(text, pattern, start)
+    return match(text, pattern, old_start(text, start))
+end)
 strings.gfind = strings.gmatch
 
-local format = variadic(string.format)
+local format_all = variadic(string.format)
+
+-- Lua 5.1 ends each converted value at its first zero byte, except for a long string without a precision.
+local function format(template, ...)
+    local text = format_all(template, ...)
+    if not find(text, "\0", 1, true) then
+        return text
+    end
+    local arguments, index = { ... }, 0
+    return (gsub(template, "%%[-+ #%d.]*.", function(conversion)
+        if conversion == "%%" then
+            return "%"
+        end
+        index = index + 1
+        local item = format_all(conversion, arguments[index])
+        local is_whole = find(conversion, "^[^.]*[s*]$") and len(item) >= 100
+        return is_whole and item or match(item, "^%Z*")
+    end))
+end
 
 -- Luau's `%*`, which string interpolation also uses, works like the built-in `tostring`. Convert the objects here
 -- instead, which also makes each call of a `__tostring` metamethod reach a checkpoint.
@@ -196,7 +250,16 @@ function strings.format(template, ...)
     return format(template, unpack(arguments, 1, count))
 end
 
+function strings.sub(text, first, last)
+    if type(first) == "number" and first < MAX_INDEX and first > -MAX_INDEX
+        and (last == nil or type(last) == "number" and last < MAX_INDEX and last > -MAX_INDEX) then
+        return sub(text, first, last)
+    end
+    return sub(text, clamp(first), clamp(last))
+end
+
 function strings.byte(text, first, last)
+    first, last = clamp(first), clamp(last)
     if last and len(text) >= MAX_RESULTS then
         local function position(index)
             return index < 0 and len(text) + index + 1 or index
@@ -213,26 +276,45 @@ end
 
 -- The built-in search for a plain string takes quadratic time.
 function strings.find(text, pattern, start, plain)
+    start = old_start(text, start)
+    -- Lua 5.1 looks for special characters only up to a zero byte.
+    plain = plain or type(pattern) == "string" and not find(pattern, "^[^%z%^$*+?.(%[%%%-]*[%^$*+?.(%[%%%-]")
     if is_large(text, pattern) then
-        if plain or not find(pattern, "[%^$*+?.(%[%%%-]") then
+        if plain then
             return host.find_plain(text, pattern, start)
         elseif find(pattern, "[", 1, true) then
             host.pattern_too_expensive()
         end
     end
-    return find(text, pattern, start, plain)
+    return find(text, plain and pattern or old_pattern(pattern), start, plain)
 end
 
-local maths = pick(math, "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log log10 "
+local maths = pick(math, "abs acos asin atan atan2 ceil cos cosh deg exp floor fmod frexp huge ldexp log10 "
     .. "modf pi pow rad sin sinh sqrt tan tanh")
 globals.math = maths
 maths.max, maths.min, maths.mod = variadic(math.max), variadic(math.min), math.fmod
 maths.random, maths.randomseed = host.random, host.randomseed
 
+-- Lua 5.1 ignores a base.
+local log = math.log
+function maths.log(number)
+    return log(number)
+end
+
 -- Tables
 
-local tables = pick(table, "concat getn insert maxn remove")
+local tables = pick(table, "concat getn maxn remove")
 globals.table = tables
+
+function tables.insert(list, position, ...)
+    if select("#", ...) == 1 and position + 0 < 1 then
+        -- Lua 5.1 moves the elements up for any position before them.
+        for index = rawlen(list), modf(position), -1 do
+            rawset(list, index + 1, rawget(list, index))
+        end
+    end
+    insert(list, position, ...)
+end
 
 function globals.unpack(list, first, last)
     if type(list) ~= "table" then

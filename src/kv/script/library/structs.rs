@@ -12,8 +12,8 @@ pub(super) fn define(structs: &Module<'_>) -> mlua::Result<()> {
     })?;
     structs.define(
         "unpack",
-        |lua, context, (format, data, start): (LuaString, LuaString, Option<i64>)| {
-            let Ok(offset) = usize::try_from(start.unwrap_or(1).saturating_sub(1)) else {
+        |lua, context, (format, data, start): (LuaString, LuaString, Option<f64>)| {
+            let Ok(offset) = usize::try_from((start.unwrap_or(1.0) as i64).saturating_sub(1)) else {
                 return fail("bad argument #3 to 'unpack' (offset must be 1 or greater)");
             };
             unpack(lua, Format::new(&format.as_bytes(), context), &data.as_bytes(), offset)
@@ -90,7 +90,9 @@ impl<'a> Format<'a> {
                 }
             };
             let alignment = if kind == Kind::Bytes { 1 } else { size.clamp(1, self.alignment) };
-            return Ok(Some(Field { kind, offset: end.next_multiple_of(alignment), size }));
+            // Redis uses this mask even if the size is no power of two.
+            let mask = alignment - 1;
+            return Ok(Some(Field { kind, offset: end + ((alignment - (end & mask)) & mask), size }));
         }
         Ok(None)
     }

@@ -1,5 +1,6 @@
-//! Detects keys that were created and then deleted. `WATCH` must report such a change even though it leaves no row
-//! behind.
+//! Detects the changes that `WATCH` must report, although the version of a key does not show them: a key that
+//! was created and then deleted, and a stream whose entries have changed, as opposed to only its consumer
+//! groups.
 
 use std::hash::BuildHasher as _;
 

@@ -4,6 +4,9 @@
 //! and writes a single row. Once the dictionary grows too large, each field is moved to its own [`hashed`] row. The
 //! fields are never moved back into the header.
 //!
+//! Every write logs the whole header, so only a very small one is changed in place. The command that *creates* a
+//! dictionary packs more. The first later change of a field unpacks it, and so does a second TTL of its key.
+//!
 //! Redis returns the fields of a small hash, a *listpack*, in insertion order, and applications rely on it. The rows of
 //! such a hash are therefore sorted by their [`Row::sequence`] when all of them are read.
 //!
@@ -19,11 +22,13 @@ use crate::kv::model::entry::Change;
 use crate::kv::model::number::parse_integer;
 use crate::kv::model::{Failure, Key, NotifyFlags, Reply, malformed};
 use crate::kv::txn::{KeyEntry, Txn};
+use crate::store::record::ValueType;
 use std::ops::ControlFlow;
 
-/// The maximum number of fields in a packed dictionary. Its size in bytes is limited by
-/// [`crate::kv::txn::Config::max_packed_bytes`].
+/// The maximum number of fields in a packed dictionary. Its size is limited by [`Collection::packing_limit`].
 const MAX_PACKED_FIELDS: usize = 128;
+/// Reading this many packed fields costs as much as looking up a row.
+const PACKED_FIELDS_PER_ROW: u64 = 4;
 /// The limits of a listpack in Redis: the number of fields, and the length of a name or a value.
 pub(crate) const MAX_LISTPACK_FIELDS: u64 = 512;
 pub(crate) const MAX_LISTPACK_VALUE: u64 = 64;
@@ -52,6 +57,11 @@ impl Field {
 
     fn of_row(txn: &Txn<'_>, row: Row) -> Result<Field, Failure> {
         Ok(Field { name: hashed::name_of(txn, &row)?, location: Location::Row(row) })
+    }
+
+    /// Orders fields as their rows are stored, so that neighbors share a read from the disk.
+    pub(crate) fn position(&self) -> u64 {
+        if let Location::Row(row) = &self.location { hashed::position_of(row) } else { 0 }
     }
 
     /// Returns the size of the value in bytes.
@@ -138,6 +148,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             Some(_) => txn.check_item([name.len(); 3])?,
             None => {}
         }
+        self.unpack_if_large(txn)?;
         self.deadlines().set(txn, &mut self.stored.tree, name, deadline)
     }
 
@@ -272,7 +283,10 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
             txn.notify(NotifyFlags::HASH, "hexpired", self.stored.key())?;
         }
         if self.is_packed() {
-            return self.insert_packed(txn, name, value);
+            if let Some(is_new) = self.insert_packed(txn, name, &value)? {
+                return Ok(is_new);
+            }
+            self.unpack(txn)?;
         }
         let subkey = hashed::subkey(txn, name)?;
         match self.stored.members.get(txn, &subkey)? {
@@ -284,36 +298,65 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         }
     }
 
-    fn insert_packed(&mut self, txn: &mut Txn<'_>, name: &Blob, value: Blob) -> Result<bool, Failure> {
+    /// Returns whether the field is new, or `None` if it does not fit.
+    fn insert_packed(
+        &mut self,
+        txn: &mut Txn<'_>,
+        name: &[u8],
+        value: &[u8],
+    ) -> Result<Option<bool>, Failure> {
         txn.require_disk_space();
         let place = self.find_packed(txn, name)?;
         let is_new = place.is_none();
-        let packed = &mut self.stored.state;
-        let size = packed.size() + name.len() + value.len() - place.as_ref().map_or(0, Place::size);
-        if packed.len() + usize::from(is_new) <= MAX_PACKED_FIELDS && size <= txn.config().max_packed_bytes {
-            match place {
-                Some(place) => packed.set_value(place, &value),
-                None => packed.push(name, &value),
-            }
-            return Ok(is_new);
+        if IS_SET && !is_new {
+            return Ok(Some(false));
         }
+        let size = self.packed().size() + name.len() + value.len() - place.as_ref().map_or(0, Place::size);
+        if self.packed().len() + usize::from(is_new) > MAX_PACKED_FIELDS
+            || size > self.stored.packing_limit(txn)
+        {
+            return Ok(None);
+        }
+        match place {
+            Some(place) => self.stored.state.set_value(place, value),
+            None => self.stored.state.push(name, value),
+        }
+        Ok(Some(is_new))
+    }
 
-        // The fields no longer fit, so each gets a row.
-        let packed = std::mem::take(packed);
-        let mut fields: Vec<_> = packed.places().map(|place| packed.get(place)).collect();
-        match fields.iter_mut().find(|(other, _)| other == name) {
-            Some((_, old)) => *old = value,
-            None => fields.push((name.clone(), value)),
+    /// Returns whether the header was too large to be written again.
+    fn unpack_if_large(&mut self, txn: &mut Txn<'_>) -> Result<bool, Failure> {
+        let is_large = self.packed().size() > self.stored.packing_limit(txn);
+        if is_large {
+            txn.without_growth(|txn| self.unpack(txn))?;
         }
-        for (name, value) in fields {
+        Ok(is_large)
+    }
+
+    /// Prepares for a TTL that is renewed again and again, as that of a session is. Returns the current entry.
+    fn unpack_for_renewals(txn: &mut Txn<'_>, entry: KeyEntry<'k>) -> Result<KeyEntry<'k>, Failure> {
+        let mut dictionary = Self::from_entry(txn, entry.clone())?;
+        if !dictionary.unpack_if_large(txn)? {
+            return Ok(entry);
+        }
+        dictionary.stored.change = Change::TtlChanged;
+        txn.without_growth(|txn| dictionary.stored.save(txn))?;
+        txn.lookup(entry.key())
+    }
+
+    /// Gives each packed field a row.
+    fn unpack(&mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
+        let packed = std::mem::take(&mut self.stored.state);
+        for (name, value) in packed.places().map(|place| packed.get(place)) {
             let subkey = hashed::subkey(txn, &name)?;
             self.stored.members.insert(txn, &subkey, value)?;
         }
-        Ok(is_new)
+        Ok(())
     }
 
     /// Removes a field, and returns whether it existed.
     pub(crate) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
+        txn.withdraw(self.stored.key(), Some(name));
         Ok(!self.has_expired(txn, name)? && self.discard(txn, name)?)
     }
 
@@ -342,7 +385,7 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     }
 
     fn packed_fields(&self, txn: &Txn<'_>) -> Result<Vec<Field>, Failure> {
-        txn.charge_rows(self.len())?;
+        txn.charge_rows(self.len().div_ceil(PACKED_FIELDS_PER_ROW))?;
         let packed = self.packed();
         let mut fields = Vec::with_capacity(packed.len());
         fields.extend(packed.places().map(|place| Field::packed(packed.get(place))));
@@ -414,8 +457,13 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
 
     /// Returns random fields, as described for [`pick`].
     pub(crate) fn sample(&self, txn: &Txn<'_>, count: i64) -> Result<Vec<Field>, Failure> {
-        if self.is_packed() {
+        if self.is_packed() && self.expired > 0 {
             return pick(txn, self.packed_fields(txn)?, count);
+        }
+        if self.is_packed() {
+            txn.charge_rows(1)?;
+            let places = pick(txn, self.packed().places().collect(), count)?;
+            return Ok(places.into_iter().map(|place| Field::packed(self.packed().get(place))).collect());
         }
         let is_live =
             |row: &Row| Ok(self.expired == 0 || !self.has_expired(txn, &hashed::name_of(txn, row)?)?);
@@ -430,10 +478,20 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
         }
         let summary = self.deadlines().summarize(txn, &self.stored.tree, self.stored.len())?;
         self.stored.field_expiry = summary.map(Box::new);
+        self.unpack_if_large(txn)?;
         self.stored.save_as(txn, event)
     }
 
     pub(crate) fn destroy(self, txn: &mut Txn<'_>) -> Result<(), Failure> {
         self.stored.destroy(txn)
+    }
+}
+
+/// Call this before replacing the TTL of `entry`, and use the entry that it returns.
+pub(crate) fn before_renewal<'k>(txn: &mut Txn<'_>, entry: KeyEntry<'k>) -> Result<KeyEntry<'k>, Failure> {
+    match entry.meta().map(|meta| meta.value_type) {
+        Some(ValueType::Hash) => Dictionary::<false>::unpack_for_renewals(txn, entry),
+        Some(ValueType::Set) => Dictionary::<true>::unpack_for_renewals(txn, entry),
+        _ => Ok(entry),
     }
 }

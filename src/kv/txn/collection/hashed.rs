@@ -8,6 +8,7 @@ use super::members::{Members, Row};
 use crate::encoding::codec::Blob;
 use crate::kv::model::{Failure, Reply};
 use crate::kv::txn::Txn;
+use foldhash::{HashMap, HashSet, HashSetExt as _};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
@@ -18,10 +19,8 @@ pub const SMALL_COLLECTION_LEN: u64 = 128;
 /// A page ends after this many members or bytes.
 const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
-/// Bounds on the number of extra rows, beyond the requested count, from which random members are picked. Always
-/// taking the first row after a random position would favor members that follow a large gap.
-const MIN_EXTRA_CANDIDATES: u64 = 15;
-const MAX_EXTRA_CANDIDATES: u64 = 1024;
+/// Drawing one random row costs about as much as scanning this many.
+const ROWS_PER_DRAW: u64 = 16;
 
 /// The arguments of `HSCAN`, `SSCAN` and `ZSCAN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +65,7 @@ pub(crate) fn name_of(txn: &Txn<'_>, row: &Row) -> Result<Blob, Failure> {
     row.subkey_after(txn, POSITION_LEN)
 }
 
-fn position_of(row: &Row) -> u64 {
+pub(super) fn position_of(row: &Row) -> u64 {
     decode_position(row.subkey())
 }
 
@@ -150,25 +149,84 @@ pub(super) fn sample_among(
         return Ok(Vec::new());
     }
     let wanted = count.unsigned_abs();
-    let extra = wanted.saturating_mul(3).clamp(MIN_EXTRA_CANDIDATES, MAX_EXTRA_CANDIDATES);
-    let run = (wanted + extra).min(len) as usize;
-    let mut rows = Vec::new();
-    let start = if run as u64 == len { 0 } else { txn.random() & MAX_POSITION };
-    for position in [start, 0] {
-        if rows.len() < run {
-            members.scan(txn, &position.to_be_bytes()[8 - POSITION_LEN..], |row| {
-                if included(&row)? {
+    let mut picked = Vec::new();
+    if len <= wanted.saturating_add(1).saturating_mul(ROWS_PER_DRAW) {
+        txn.charge_rows(len / ROWS_PER_DRAW)?;
+        let indexes = pick(txn, (0..len).collect(), count)?;
+        let mut rows: HashMap<u64, Option<Row>> = indexes.iter().map(|index| (*index, None)).collect();
+        let mut index = 0;
+        members.scan(txn, &[], |row| {
+            if included(&row)? {
+                if let Some(place) = rows.get_mut(&index) {
                     txn.charge_reply(row.memory() as u64)?;
-                    rows.push(row);
+                    *place = Some(row);
                 }
-                Ok(if rows.len() < run { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
-            })?;
+                index += 1;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        txn.charge_reply((indexes.len() * size_of::<Row>()) as u64)?;
+        picked.extend(indexes.iter().filter_map(|index| rows[index].clone()));
+    } else {
+        let mut seen = HashSet::new();
+        let mut misses = 0;
+        // A client that removes members in the order of a scan leaves the first positions empty.
+        let lowest = first_position(txn, members)?;
+        while (picked.len() as u64) < wanted {
+            let spacing = (MAX_POSITION - lowest) / len + 1;
+            let width = (spacing * (ROWS_PER_DRAW / 2)).saturating_mul(1 << (misses / 16).min(48));
+            txn.charge_rows(1)?;
+            let Some(row) = draw(txn, members, (lowest, width.min(MAX_POSITION)), &included)? else {
+                misses += 1;
+                continue;
+            };
+            misses = 0;
+            if count < 0 || seen.insert(row.subkey().to_vec()) {
+                txn.charge_reply(row.memory() as u64)?;
+                picked.push(row);
+            }
         }
     }
-    let picked = pick(txn, rows, count)?;
     // The caller reads the tails of their names.
     txn.check_work(picked.iter().map(|row| row.subkey_len() - row.subkey().len() as u64).sum())?;
     Ok(picked)
+}
+
+fn first_position(txn: &Txn<'_>, members: &Members) -> Result<u64, Failure> {
+    let mut first = 0;
+    members.scan(txn, &[], |row| {
+        first = position_of(&row);
+        Ok(ControlFlow::Break(()))
+    })?;
+    Ok(first)
+}
+
+/// Returns the row with a random rank in a random window of `width` positions, which ends after `lowest`, if
+/// it has one. Every row has the same chance, whereas the first row after a random position would more often
+/// be one that follows a large gap.
+fn draw(
+    txn: &Txn<'_>,
+    members: &Members,
+    (lowest, width): (u64, u64),
+    included: impl Fn(&Row) -> Result<bool, Failure>,
+) -> Result<Option<Row>, Failure> {
+    let end = lowest + txn.random() % (MAX_POSITION - lowest + width) + 1;
+    let mut skipped = txn.random() % ROWS_PER_DRAW;
+    let mut found = None;
+    members.scan(txn, &end.saturating_sub(width).to_be_bytes()[8 - POSITION_LEN..], |row| {
+        if position_of(&row) >= end {
+            return Ok(ControlFlow::Break(()));
+        }
+        if included(&row)? {
+            if skipped == 0 {
+                found = Some(row);
+                return Ok(ControlFlow::Break(()));
+            }
+            skipped -= 1;
+        }
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
 }
 
 /// Picks up to `count` distinct candidates at random. A negative count picks exactly that many, with repeats.

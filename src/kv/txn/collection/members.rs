@@ -29,7 +29,10 @@ use crate::kv::txn::reclaim::garbage::Dropped;
 use crate::store::keys::{self, Space};
 use crate::store::record::{self, Meta, checksum};
 use bytes::Bytes;
+use foldhash::HashSet;
+use foldhash::fast::FixedState;
 use serde::{Deserialize, Serialize};
+use std::hash::BuildHasher as _;
 use std::ops::ControlFlow;
 
 /// A command moves this many rows for each one that it has deleted, and at least [`MIN_MOVES`].
@@ -108,7 +111,7 @@ impl Row {
             return Ok(Blob(self.contents.slice(offset..)));
         }
         txn.budget.charge_work(self.size)?;
-        let resolved = txn.view().value_log().resolve(&self.key, &self.contents)?;
+        let resolved = txn.view().resolve(&self.key, &self.contents)?;
         Ok(Blob(Bytes::from(resolved.into_owned()).slice(offset..)))
     }
 
@@ -169,11 +172,18 @@ pub struct Members {
     tables: Tables,
     /// The number of rows that were deleted since the collection was opened.
     deletions: u64,
+    /// Hashes of the subkeys that were added, if there was no table before. Other subkeys need no lookup.
+    all_added: Option<HashSet<u64>>,
+}
+
+fn hash_of(subkey: &[u8]) -> u64 {
+    FixedState::default().hash_one(subkey)
 }
 
 impl Members {
     pub(super) fn open(slot: u16, space: Space, tables: Tables) -> Members {
-        Members { slot, space, tables, deletions: 0 }
+        let all_added = tables.iter().next().is_none().then(HashSet::default);
+        Members { slot, space, tables, deletions: 0, all_added }
     }
 
     /// Returns the number of rows.
@@ -198,7 +208,7 @@ impl Members {
             Some(PreviousTable { table, boundary }) if *subkey >= boundary[..] => table,
             _ => &self.tables.current,
         };
-        if table.rows == 0 {
+        if self.all_added.as_ref().is_some_and(|added| !added.contains(&hash_of(subkey))) || table.rows == 0 {
             txn.budget.charge_row()?;
             return Ok(None);
         }
@@ -244,6 +254,9 @@ impl Members {
     /// Adds a row, which must not exist.
     pub fn insert(&mut self, txn: &mut Txn<'_>, subkey: &[u8], value: Blob) -> Result<(), Failure> {
         let id = self.count_new_row(txn, subkey, (subkey.len() + value.len()) as u64)?;
+        if let Some(added) = &mut self.all_added {
+            added.insert(hash_of(subkey));
+        }
         let key = keys::member(self.space, self.slot, id, subkey);
         if let Some((row, _)) = keys::tail_of(&key) {
             let tail = &subkey[keys::MAX_INLINE_SUBKEY_LEN..];

@@ -176,6 +176,12 @@ impl<'k, S: HeaderState> Collection<'k, S> {
         self.exists
     }
 
+    /// Returns the size up to which this command leaves the members without rows of their own. Many collections are
+    /// written once and then only read, so the command that creates one packs more.
+    pub fn packing_limit(&self, txn: &Txn<'_>) -> usize {
+        if self.exists { txn.config().max_packed_bytes } else { txn.config().max_compact_bytes }
+    }
+
     pub fn key(&self) -> &'k Key {
         self.entry.key()
     }

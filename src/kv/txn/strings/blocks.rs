@@ -26,6 +26,8 @@ pub const MAX_STRING_LEN: u64 = 512 << 20;
 pub const BLOCK_SIZE: u64 = 1024;
 /// A string of up to this length is rewritten as a whole.
 const MAX_PLAIN_LEN: u64 = 4096;
+/// A plain string of up to this length is read as a whole.
+const MAX_WHOLE_READ: u64 = 16 << 10;
 /// Up to this many blocks are read individually, which is cheaper than a scan.
 const MAX_POINT_READS: u64 = 4;
 
@@ -145,7 +147,8 @@ fn advance_crc(register: u32, count: u64) -> u32 {
 #[expect(clippy::large_enum_variant, reason = "it is never stored")]
 pub enum Reader<'k> {
     Whole(Blob),
-    Chunked(KeyEntry<'k>),
+    /// A long plain string, which is read by ranges.
+    Ranged(KeyEntry<'k>),
     Blocks(Blocks<'k>),
 }
 
@@ -154,8 +157,8 @@ impl<'k> Reader<'k> {
     pub fn open(txn: &Txn<'_>, entry: &KeyEntry<'k>) -> Result<Reader<'k>, Failure> {
         if is_block_string(entry) {
             Blocks::from_entry(txn, entry.clone()).map(Reader::Blocks)
-        } else if entry.size() > CHUNK_SIZE as u64 {
-            Ok(Reader::Chunked(entry.clone()))
+        } else if entry.size() > MAX_WHOLE_READ {
+            Ok(Reader::Ranged(entry.clone()))
         } else {
             txn.read_value(entry).map(Reader::Whole)
         }
@@ -164,7 +167,7 @@ impl<'k> Reader<'k> {
     pub fn len(&self) -> u64 {
         match self {
             Reader::Whole(value) => value.len() as u64,
-            Reader::Chunked(entry) => entry.size(),
+            Reader::Ranged(entry) => entry.size(),
             Reader::Blocks(blocks) => blocks.state.len,
         }
     }
@@ -194,7 +197,7 @@ impl<'k> Reader<'k> {
             Reader::Whole(value) => {
                 let _ = visit_slice(bytes.start, &value[bytes.start as usize..bytes.end as usize]);
             }
-            Reader::Chunked(entry) => {
+            Reader::Ranged(entry) => {
                 let mut start = bytes.start;
                 while start < bytes.end {
                     let end = bytes.end.min((start + 1).next_multiple_of(CHUNK_SIZE as u64));

@@ -25,7 +25,7 @@ pub const MAX_CHUNKS_AHEAD: u32 = 16;
 /// The row of an upload is rewritten for each chunk, and counts toward no limit, so it holds only this much of the key.
 pub const MAX_LISTED_NAME_LEN: usize = 256;
 
-/// Reads `range` of a chunk, or all of it. The entire chunk is verified either way. This is a blocking call.
+/// Reads `range` of a chunk, or all of it. This is a blocking call.
 ///
 /// # Errors
 ///
@@ -42,8 +42,7 @@ pub fn read_chunk(
     // This fast path avoids buffering the whole chunk. Errors are reported by the full read below.
     if let Some(range) = &range
         && let Some(record) = view.get(&row)?
-        && let Ok(Some(bytes)) = view.value_log().read_range(&row, &record, range)
-        && bytes.len() == range.len()
+        && let Some(bytes) = view.value_log().read_range(&row, &record, range)
     {
         return Ok(bytes.into());
     }

@@ -18,6 +18,7 @@ pub(super) use table::{Member, SortedSet};
 use super::args::{Args, MultiPop, SYNTAX, pop_count, wrong_arity};
 use super::spec::{CommandSpec, KEYS_AND_TIMEOUT, MOVABLE_KEYS, ONE_KEY, ParseResult, TWO_KEYS, spec};
 use crate::encoding::codec::Blob;
+use crate::kv::model::entry::Extent;
 use crate::kv::model::number::{format_double, parse_double};
 use crate::kv::model::{CommandError, Failure, Key, Keys, Order, Reply, Selection, malformed};
 use crate::kv::txn::collection::hashed::{self, SMALL_COLLECTION_LEN, ScanOptions, scan_reply};
@@ -572,15 +573,24 @@ fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)
     let old_len = set.len();
     let mut changed = 0;
     let mut result = None;
-    for (argument, name) in members {
-        if argument.is_nan() {
-            return Err(CommandError::NOT_A_FLOAT.into());
-        }
-        let old = set.score(txn, name)?;
-        result = new_score(options, old, *argument)?;
-        if let Some(score) = result.filter(|score| old != Some(*score)) {
-            set.set_score(txn, name, old, score)?;
-            changed += 1;
+    if members.iter().any(|(argument, _)| argument.is_nan()) {
+        return Err(CommandError::NOT_A_FLOAT.into());
+    }
+    if old_len == 0 && members.len() > 1 && options == AddOptions::default() {
+        // The last score of a member counts.
+        txn.charge_rows(members.len() as u64)?;
+        let scores = foldhash::HashMap::from_iter(members.iter().map(|(score, name)| (name, *score)));
+        let distinct = scores.into_iter().map(|(name, score)| Member { name: name.clone(), score });
+        set.fill(txn, &Vec::from_iter(distinct))?;
+        changed = set.len();
+    } else {
+        for (argument, name) in members {
+            let old = set.score(txn, name)?;
+            result = new_score(options, old, *argument)?;
+            if let Some(score) = result.filter(|score| old != Some(*score)) {
+                set.set_score(txn, name, old, score)?;
+                changed += 1;
+            }
         }
     }
     let count = if options.count_updated { changed } else { set.len() - old_len };
@@ -591,9 +601,10 @@ fn add(txn: &mut Txn<'_>, key: &Key, options: AddOptions, members: &[(f64, Blob)
 }
 
 fn remove(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<u64, Failure> {
-    let Some(mut set) = SortedSet::open(txn, key)? else { return Ok(0) };
+    let mut set = SortedSet::open_or_new(txn, key)?;
     let mut removed = 0;
     for name in members {
+        txn.withdraw(key, Some(name));
         if let Some(score) = set.score(txn, name)? {
             set.remove_member(txn, name, score)?;
             removed += 1;
@@ -608,7 +619,19 @@ fn remove(txn: &mut Txn<'_>, key: &Key, members: &[Blob]) -> Result<u64, Failure
 fn remove_range(txn: &mut Txn<'_>, key: &Key, interval: &Interval) -> Result<u64, Failure> {
     let mut set = SortedSet::open_or_new(txn, key)?;
     let ranks = set.ranks_of(txn, interval)?;
+    if txn.logs_withdrawals()
+        && let Some(span) = interval.span()
+    {
+        txn.withdraw_all(key, Extent::Members(span));
+    }
     if !ranks.is_empty() {
+        if ranks.end - ranks.start > SMALL_COLLECTION_LEN {
+            txn.withdraw(key, None);
+        } else if txn.logs_withdrawals() {
+            let members =
+                txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks.clone(), Order::Ascending))?;
+            members.iter().for_each(|member| txn.withdraw(key, Some(&member.name)));
+        }
         set.remove_ranks(txn, ranks.clone())?;
         let event = match interval {
             Interval::Rank(..) => "zremrangebyrank",
@@ -628,6 +651,7 @@ fn pop(txn: &mut Txn<'_>, key: &Key, end: Extreme, count: u64) -> Result<Vec<(Re
     };
     let members = txn.with_scratch_memory(|txn| set.at_ranks(txn, ranks.clone(), order))?;
     if !ranks.is_empty() {
+        members.iter().for_each(|member| txn.withdraw(key, Some(&member.name)));
         set.remove_ranks(txn, ranks)?;
         set.save_as(txn, if end == Extreme::Min { "zpopmin" } else { "zpopmax" })?;
     }
@@ -683,7 +707,7 @@ pub(super) fn store(
     event: &'static str,
 ) -> Result<Reply, Failure> {
     let mut set = SortedSet::replace(txn, key)?;
-    members.iter().try_for_each(|member| set.set_score(txn, &member.name, None, member.score))?;
+    set.fill(txn, members)?;
     set.save_as(txn, event).map(|()| integer(members.len() as u64))
 }
 

@@ -3,6 +3,7 @@
 use super::position::{encode_score, position, successor};
 use super::table::SortedSet;
 use crate::encoding::codec::Blob;
+use crate::kv::model::entry::MemberSpan;
 use crate::kv::model::number::parse_score_bound;
 use crate::kv::model::{CommandError, Failure, Order};
 use crate::kv::txn::Txn;
@@ -56,6 +57,39 @@ pub enum Interval {
     Lex(LexBound, LexBound),
 }
 
+impl Interval {
+    /// Returns the members that the interval would select from any set. Ranks depend on the other members.
+    pub(super) fn span(&self) -> Option<MemberSpan> {
+        let bound = |score, is_after| {
+            if is_after { successor(&encode_score(score)) } else { encode_score(score).to_vec() }
+        };
+        let (from, to) = match self {
+            Interval::Rank(..) => return None,
+            Interval::Score(min, max) => {
+                (bound(min.score, min.exclusive), Some(bound(max.score, !max.exclusive)))
+            }
+            Interval::Lex(min, max) => (min.half_open(false)?, max.half_open(true)),
+        };
+        Some(MemberSpan {
+            is_of_scores: matches!(self, Interval::Score(..)),
+            from: from.into(),
+            to: to.map(Blob::from),
+        })
+    }
+}
+
+impl MemberSpan {
+    pub fn contains(&self, name: &[u8], score: f64) -> bool {
+        let member = if self.is_of_scores { &encode_score(score)[..] } else { name };
+        *self.from <= *member && self.to.as_deref().is_none_or(|to| member < to)
+    }
+
+    pub fn covers(&self, other: &MemberSpan) -> bool {
+        let ends_later = self.to.as_ref().is_none_or(|to| other.to.as_ref().is_some_and(|other| other <= to));
+        self.is_of_scores == other.is_of_scores && self.from <= other.from && ends_later
+    }
+}
+
 /// The members that a range command returns.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RangeQuery {
@@ -106,6 +140,20 @@ impl SortedSet<'_> {
             }
         };
         Ok(start..end.max(start))
+    }
+
+    /// Returns an interval of the members that are in `span`, if there are any.
+    pub(in crate::kv::types) fn interval_of(
+        &self,
+        txn: &Txn<'_>,
+        span: &MemberSpan,
+    ) -> Result<Option<Interval>, Failure> {
+        let rank = |bound: &[u8]| {
+            if span.is_of_scores { self.tree.lower_bound(txn, bound) } else { self.rank_of_name(txn, bound) }
+        };
+        let start = rank(&span.from)?;
+        let end = span.to.as_deref().map_or(Ok(self.len()), rank)?;
+        Ok((start < end).then(|| Interval::Rank(start as i64, end as i64 - 1)))
     }
 
     /// Returns the number of members whose names are less than `name`.

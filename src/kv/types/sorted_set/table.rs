@@ -65,15 +65,7 @@ impl SortedSet<'_> {
             return row.map(|row| Ok(score_of(&row.value(txn)?))).transpose();
         }
         txn.charge_rows(1)?;
-        let mut score = None;
-        self.tree.scan(txn, 0..self.len(), Order::Ascending, |element| {
-            if element.size() == (SCORE_LEN + name.len()) as u64 {
-                let member = Member::from_element(element)?;
-                score = (*member.name == *name).then_some(member.score);
-            }
-            Ok(if score.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })?;
-        Ok(score)
+        Ok(self.tree.find_suffix(txn, SCORE_LEN, name)?.map(|position| score_of(&position)))
     }
 
     /// Sets the score of a member. `old` must be its current score.
@@ -99,6 +91,19 @@ impl SortedSet<'_> {
             Some(_) => self.members.update(txn, &subkey, (SCORE_LEN as u64, 0), value),
             None => self.members.insert(txn, &subkey, value),
         }
+    }
+
+    /// Adds distinct `members` to an empty set.
+    pub(super) fn fill(&mut self, txn: &mut Txn<'_>, members: &[Member]) -> Result<(), Failure> {
+        let mut elements = Vec::with_capacity(members.len());
+        for Member { name, score } in members {
+            txn.check_item([name.len(); 2])?;
+            txn.budget.charge_row()?;
+            elements.push((position(*score, name), Blob::default()));
+        }
+        elements.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+        self.tree.append_all(txn, &elements)?;
+        self.add_rows_if_large(txn)
     }
 
     /// Removes a member, which must be in the set with this score.
@@ -138,7 +143,7 @@ impl SortedSet<'_> {
 
     /// Gives each member of a packed set a row, if the set has become too large to be packed.
     fn add_rows_if_large(&mut self, txn: &mut Txn<'_>) -> Result<(), Failure> {
-        if self.len() <= SMALL_COLLECTION_LEN && self.tree.size()? <= txn.config().max_packed_bytes as u64 {
+        if self.len() <= SMALL_COLLECTION_LEN && self.tree.size()? <= self.packing_limit(txn) as u64 {
             return Ok(());
         }
         self.update_rows(txn, 0..self.len(), |set, txn, member| {

@@ -300,7 +300,10 @@ pub(super) fn delete_one(txn: &Txn<'_>, stream: &mut Stream<'_>, id: StreamId) -
 }
 
 pub(super) fn delete(txn: &mut Txn<'_>, key: &Key, ids: &Deferred<Vec<StreamId>>) -> Result<Reply, Failure> {
-    let Some(mut stream) = Stream::open(txn, key)? else { return Ok(integer(0)) };
+    let Some(mut stream) = Stream::open(txn, key)? else {
+        txn.withdraw(key, None);
+        return Ok(integer(0));
+    };
     let before = stream.len();
     for &id in ids.as_ref().map_err(CommandError::clone)? {
         delete_one(txn, &mut stream, id)?;

@@ -264,6 +264,14 @@ impl StreamCommand {
     }
 
     pub(crate) fn execute(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
+        txn.spares_watchers =
+            !matches!(self, Self::Add { .. } | Self::Trim(..) | Self::Delete(..) | Self::DeleteEach(..));
+        let reply = self.run(txn);
+        txn.spares_watchers = false;
+        reply
+    }
+
+    fn run(&self, txn: &mut Txn<'_>) -> Result<Reply, Failure> {
         match self {
             Self::Add { key, id, fields, create, trim } => {
                 entries::add(txn, key, *id, fields, *create, *trim)
@@ -478,7 +486,7 @@ impl StreamRead {
 }
 
 fn integer(number: u64) -> Reply {
-    Reply::Integer(number as i64)
+    Reply::Integer(number.try_into().unwrap_or(i64::MAX))
 }
 
 fn encode(value: &impl Serialize) -> Result<Blob, Failure> {

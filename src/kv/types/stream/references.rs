@@ -85,6 +85,9 @@ pub(super) fn delete(
 ) -> Result<Reply, Failure> {
     let mut stream = Stream::open_or_new(txn, key)?;
     let deletion = deletion.as_ref().map_err(CommandError::clone)?;
+    if !stream.exists() {
+        txn.withdraw(key, None);
+    }
     let acknowledging = match &deletion.group {
         Some(name) => Group::open(txn, &stream, name)?,
         None => None,

@@ -7,6 +7,7 @@
 //! held until the last entry that it saw or made is applied, and fails if that entry is lost.
 
 use super::{BUSY_GRACE_MS, MAX_LEADER_BACKLOG, Member};
+use crate::cluster::membership::MembershipChange;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::replica::machine::{BatchContext, Evaluator, Proposal, RequestClass, StateMachine, Ticket};
 use crate::replica::raft::accounts::TimeShare;
@@ -147,6 +148,17 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     ///
     /// A storage failure. The member must not be used again.
     pub fn evaluate(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
+        self.evaluate_batch(now, wall_clock, host)?;
+        if let Some(successor) = self.successor.take()
+            && self.core.may_change()
+            && !self.is_between_parts()
+        {
+            self.core.change(&MembershipChange::TransferLeader(successor));
+        }
+        Ok(())
+    }
+
+    fn evaluate_batch(&mut self, now: u64, wall_clock: u64, host: &mut dyn MemberHost) -> Result<()> {
         // Requests do not time out while the group is merely busy or throttled, or while they wait for their share.
         self.queue.accounts.commit_latency = self.commit_latency;
         self.queue.accounts.advance(now, self.machine.max_evaluation_us());
@@ -282,7 +294,12 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
     }
 
     pub(super) fn discard(&mut self, responses: Vec<(Ticket, M::Response)>, error: &Error) {
-        self.outputs.responses.extend(responses.into_iter().map(|(ticket, _)| (ticket, Err(error.clone()))));
+        for (ticket, response) in responses {
+            if error.code() != ErrorCode::UnknownOutcome {
+                M::retract(response);
+            }
+            self.outputs.responses.push((ticket, Err(error.clone())));
+        }
         let detail = "the request depended on a batch that the leader lost";
         self.reject_parked(&Error::new(ErrorCode::NotLeader, detail).outcome(ErrorOutcome::NothingWritten));
     }

@@ -146,6 +146,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             self.machine.join(fork);
             self.queue.charge_long(&long.class, long.started, now, price_us);
             if is_cancelled {
+                responses.into_iter().for_each(|(_, response)| M::retract(response));
                 if let Some(ticket) = *ticket {
                     self.outputs.responses.push((ticket, Err(deposed())));
                 }
@@ -195,7 +196,9 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         match self.long.take().map(|long| long.stage) {
             Some(Stage::Evaluating { ticket, .. }) => Vec::from_iter(ticket),
             Some(Stage::Proposing { responses, .. }) => {
-                responses.into_iter().map(|(ticket, _)| ticket).collect()
+                let (tickets, responses): (Vec<_>, Vec<_>) = responses.into_iter().unzip();
+                responses.into_iter().for_each(M::retract);
+                tickets
             }
             None => Vec::new(),
         }

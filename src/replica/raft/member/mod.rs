@@ -31,7 +31,7 @@ use super::snapshot::Offers;
 use super::space::{DiskAdmission, Space, retained_log_bytes, should_truncate_for_space};
 use super::task::Pending;
 pub use super::task::Task;
-use crate::cluster::membership::{DesiredMembership, next_change};
+use crate::cluster::membership::{DesiredMembership, MembershipChange, next_change};
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::{Snapshot, StateMachine, Ticket};
 use crate::store::gc::{Relocation, relocation_batch};
@@ -106,6 +106,8 @@ pub struct Member<M: StateMachine, L: RaftLog, G: Generations> {
     desired: Option<DesiredMembership>,
     /// `Some` once the node begins to shut down. The value is whether it was the leader at that time.
     leaving: Option<bool>,
+    /// The member that gets the leadership after the next batch.
+    successor: Option<u64>,
     offers: Offers,
     last_offer: u64,
     incoming: Option<IncomingSnapshot<G::Builder>>,
@@ -195,6 +197,7 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
             reads: PendingReads::default(),
             desired: None,
             leaving: None,
+            successor: None,
             offers: Offers::default(),
             last_offer: config.seed,
             incoming: None,
@@ -717,7 +720,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         }
         if let Some(change) = change {
             log::info!("membership change: {change}");
-            self.core.change(&change);
+            match change {
+                MembershipChange::TransferLeader(to) if self.machine.has_unlogged_work() => {
+                    self.successor = Some(to);
+                    self.background_check_due = true;
+                }
+                change => self.core.change(&change),
+            }
         }
     }
 }

@@ -681,6 +681,7 @@ fn deposed_leader_rejects_queued_requests_and_learns_the_outcome_of_its_entry() 
     group.isolated.clear();
     group.ticks_until(|group| group.members[&1].is_idle());
     assert_eq!(group.error(10), Some(ErrorCode::NotLeader));
+    assert_eq!(crate::replica::test_machine::RETRACTED.get(), 1, "its messages are owed to nobody");
 }
 
 #[test]

@@ -17,10 +17,11 @@ use crate::replica::runtime::transport::PeerTransport;
 use crate::replica::runtime::{digest, fetch};
 use crate::store::gc::{self, Relocation};
 use crate::store::log::{RaftLog, SEGMENT_SIZE};
+use crate::store::repair;
 use crate::store::state::Generations;
 use crate::system::{lower_thread_priority, release_free_memory, spawn};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, TryRecvError, channel};
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ const BACKLOG_DIVISOR: u64 = 16;
 /// whole index.
 const SIGNIFICANT_BYTES: u64 = 16 << 20;
 const SIGNIFICANT_DIVISOR: u64 = 32;
-/// A mostly idle replica with less data than this does not keep spare log segments.
-const MIN_DATA_FOR_SPARES: u64 = 128 << 20;
+/// The garbage that stays regardless of the amount of data, if space is low or the replica is at rest.
+const THRIFTY_GARBAGE_ALLOWANCE: u64 = gc::GARBAGE_ALLOWANCE / 16;
 /// With less free space than this, GC does not copy values while the index is being compacted: each task assumes
 /// that all of the free space is available to it.
 const MIN_FREE_FOR_GC_AND_COMPACTION: u64 = 512 << 20;
@@ -83,7 +84,8 @@ struct GcConditions {
     first_segment: u32,
     data_bytes: u64,
     pressure: Pressure,
-    removes_spares: bool,
+    /// Whether it keeps no spare segments, and little garbage.
+    is_thrifty: bool,
     may_copy: bool,
 }
 
@@ -139,18 +141,23 @@ impl<T: Send + 'static> Task<T> {
     }
 }
 
-/// Returns the value of `row` from the first of `members` that has it.
+/// Returns the value of `row` from any of `members`. It starts with the one at `preferred`, and records which
+/// one had the value, so that a member that hangs delays a repair only once.
 fn fetch_from_any(
     transport: &dyn PeerTransport,
     sender: &envelope::Sender,
-    members: &[u64],
+    (members, preferred): (&[u64], &AtomicUsize),
     row: &[u8],
 ) -> Result<Vec<u8>> {
     let mut last_error = Error::new(ErrorCode::Corrupt, "no other member has the value");
-    for &member in members.iter().filter(|member| !transport.is_removed(**member)) {
-        let request = envelope::encode_request(sender, member, row);
-        match transport.fetch_row(member, request.into()) {
-            Ok(value) => return Ok(value.into()),
+    let in_turn =
+        members.iter().enumerate().cycle().skip(preferred.load(Ordering::Relaxed)).take(members.len());
+    for (position, &member) in in_turn.filter(|(_, member)| !transport.is_removed(**member)) {
+        match transport.fetch_row(member, envelope::encode_request(sender, member, row).into()) {
+            Ok(value) => {
+                preferred.store(position, Ordering::Relaxed);
+                return Ok(value.into());
+            }
             Err(error) => last_error = error,
         }
     }
@@ -232,14 +239,17 @@ where
         let shared = self.inbox.shared.clone();
         let mut relocate = self.relocate();
         spawn("repair", move || {
-            let mut fetch_row = |row: &[u8], _: &[u8]| fetch_from_any(&*transport, &sender, &others, row);
-            match gc::repair(&*state, &mut relocate, &mut fetch_row) {
-                Ok(0) => {}
-                Ok(count) => {
-                    shared.stats.lock().repaired += count as u64;
-                    log::info!("fetched {count} corrupt value(s) from other members");
-                }
-                Err(error) => log::warn!("cannot write the repaired values: {error}"),
+            let preferred = AtomicUsize::new(0);
+            let fetch = |row: &[u8]| fetch_from_any(&*transport, &sender, (&others, &preferred), row);
+            let mut count_and_relocate = |relocations: Vec<Relocation>| {
+                log::info!("fetched {} corrupt value(s) from other members", relocations.len());
+                shared.stats.lock().repaired += relocations.len() as u64;
+                relocate(relocations)
+            };
+            if let Err(error) =
+                repair::run(&*state, &mut count_and_relocate, &fetch, &|| !shared.is_serving(&state))
+            {
+                log::warn!("cannot write the repaired values: {error}");
             }
             repairing.store(false, Ordering::Relaxed);
         });
@@ -294,8 +304,12 @@ where
     pub(super) fn delete_unpinned_files(&mut self) -> bool {
         let deletion = &mut self.reclaimer.deletion;
         let state = self.member.state();
+        let log = self.member.core().log();
+        let newest_segment =
+            log.data_pointer(log.last_index()).map_or(log.first_segment(), |entry| entry.file);
+        state.value_log().limit_pins_of_views(newest_segment);
         // Sorted runs free a segment for each one that is written. Those must not wait for a long pass of GC to end.
-        state.value_log().retire_unreferenced(self.member.core().log().first_segment());
+        state.value_log().retire_unreferenced(log.first_segment());
         deletion.poll();
         if deletion.running.is_none() && state.value_log().has_unpinned_files() {
             let shared = self.inbox.shared.clone();
@@ -341,8 +355,8 @@ where
         let first_segment = self.member.core().log().first_segment();
         let pressure = monitor.pressure();
         let is_space_low = is_urgent || pressure >= Pressure::NearlyFull;
-        let removes_spares = is_space_low || (monitor.is_quiet() && data_bytes < MIN_DATA_FOR_SPARES);
-        let now = GcConditions { first_segment, data_bytes, pressure, removes_spares, may_copy };
+        let is_thrifty = is_space_low || monitor.is_at_rest();
+        let now = GcConditions { first_segment, data_bytes, pressure, is_thrifty, may_copy };
         // The last pass may have exhausted its copy budget, or turned a segment into a spare after the spares were
         // removed.
         let resumes = is_urgent || (*freed && (is_space_low || monitor.is_quiet()));
@@ -356,10 +370,14 @@ where
         }
         // Scanning all rows is expensive unless there are few, so it is done only when garbage is likely.
         let before = seen.replace(now);
+        let allowance = if is_thrifty { THRIFTY_GARBAGE_ALLOWANCE } else { gc::GARBAGE_ALLOWANCE };
+        let state = self.member.state();
+        let has_become_thrifty = is_thrifty && before.is_some_and(|before| !before.is_thrifty);
         let released = before.is_some_and(|before| before.first_segment != first_segment);
         // Retained log history is released in several steps, so `trimmed` stays set until none is left.
         let force_scan = (released && std::mem::replace(trimmed, *trimmed && self.member.holds_history()))
             || resumes
+            || has_become_thrifty && gc::has_left_too_much(state.value_log(), allowance)
             || before.is_none_or(|before| before.pressure < pressure || (may_copy && !before.may_copy))
             || pressure == Pressure::Full
             || data_bytes < SIGNIFICANT_BYTES
@@ -367,8 +385,6 @@ where
         if force_scan {
             *peak_bytes = data_bytes;
         }
-        let allowance = if is_space_low { gc::GARBAGE_ALLOWANCE / 16 } else { gc::GARBAGE_ALLOWANCE };
-        let state = self.member.state();
         let shared = self.inbox.shared.clone();
         let installs = state.value_log().install_count();
         let copy_budget = if may_copy { free.map_or(u64::MAX, |free| free / 4 * 3) } else { 0 };
@@ -393,8 +409,8 @@ where
                 false
             });
             // A pinned file may become a spare after this pass, so another pass is needed to remove it.
-            let awaits_pin = removes_spares && state.value_log().has_retired_files();
-            if removes_spares {
+            let awaits_pin = is_thrifty && state.value_log().has_retired_files();
+            if is_thrifty {
                 state.value_log().remove_recycled();
             }
             freed || awaits_pin

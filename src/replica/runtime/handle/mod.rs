@@ -34,7 +34,8 @@ use std::time::Duration;
 use tokio::sync::oneshot::Receiver;
 use tokio::sync::oneshot::error::RecvError;
 
-/// How long closing waits for the replica thread to finish its work.
+/// How long closing waits for the replica thread to finish its work. A node that is stopping exits sooner, which is as
+/// safe as a crash.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A backup is rejected while this many backups and Raft snapshots are held.
@@ -485,9 +486,7 @@ impl<M: StateMachine> Replica<M> {
     ///
     /// Returns `NotFound` if the snapshot is not held, and any error from reading it.
     pub fn snapshot_chunk(&self, id: u64, after: &[u8]) -> Result<Vec<u8>> {
-        self.shared.check_open()?;
-        self.inbox.post(Job::SnapshotUsed(id));
-        let offer = self.shared.offers.lock().get(&id).cloned().ok_or_else(|| {
+        let offer = self.use_offer(id)?.ok_or_else(|| {
             Error::new(ErrorCode::NotFound, format!("snapshot {id:016x} is not available on this member"))
         })?;
         let deadline = Instant::now() + MAX_CHUNK_TIME;
@@ -498,6 +497,13 @@ impl<M: StateMachine> Replica<M> {
                 }
             },
         )
+    }
+
+    /// Returns the snapshot `id` and keeps it from expiring, unless its reader has to start over.
+    fn use_offer(&self, id: u64) -> Result<Option<Offer>> {
+        self.shared.check_open()?;
+        self.inbox.post(Job::SnapshotUsed(id));
+        Ok(self.shared.offers.lock().get(&id).filter(|offer| !offer.view.is_spoiled()).cloned())
     }
 
     /// Reads a row with its value for a member whose own copy is corrupt. Blocks.
@@ -554,15 +560,14 @@ impl<M: StateMachine> Replica<M> {
     where
         M::Published: Clone,
     {
-        self.shared.check_open()?;
-        self.inbox.post(Job::SnapshotUsed(id));
-        let offer = self.shared.offers.lock().get(&id).cloned();
-        let snapshot = offer.and_then(|Offer { view, state, published, .. }| {
+        let snapshot = self.use_offer(id)?.and_then(|Offer { view, state, published, .. }| {
             Some(Snapshot { view, state, published: published?.downcast_ref::<M::Published>()?.clone() })
         });
         snapshot.ok_or_else(|| {
-            Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired"))
-                .hint("a backup ends when it is idle for a minute, or when writes need its disk space")
+            Error::new(ErrorCode::NotFound, format!("backup {id:016x} has expired")).hint(
+                "a backup ends when it is idle for a minute, when writes need its disk space, or \
+                 when it lacks a damaged value",
+            )
         })
     }
 

@@ -14,10 +14,9 @@ const FLAGS = {b: 'blocked', P: 'subscribed', O: 'monitoring', x: 'in a transact
 
 async function disconnect({node, id, address}) {
   if (!confirm(`Disconnect ${address}?`)) return;
-  // Only the node that serves this page runs the command. IDs are per node, so the address must match too.
   const count = await command(session.db, ['CLIENT', 'KILL', 'ID', String(id), 'ADDR', address]);
   if (count === '0') {
-    throw new Error(`${address} is not connected to this node; if it is still listed, disconnect it on ${node}`);
+    throw new Error(`${address} is no longer connected, or ${node} does not answer`);
   }
   showMessage(`Disconnected ${address}.`);
 }

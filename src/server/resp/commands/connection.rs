@@ -3,6 +3,7 @@
 use super::topology::Standing;
 use super::{Behavior, CommandResult, Handler, Spec, bulk, client_list, fields, row, session, tracking};
 use crate::access::Role;
+use crate::activity::orders::DEFAULT_USER;
 use crate::api::{DATABASE_TOKEN_PREFIX, is_database_token};
 use crate::clock::Instant;
 use crate::error::ErrorCode;
@@ -12,10 +13,9 @@ use crate::kv::types::spec::NO_KEYS;
 use crate::kv::{CommandError, CommandErrorKind, Reply};
 use crate::node::Login;
 use crate::server::auth;
-use crate::server::resp::blocked::Unblock;
 use crate::server::resp::errors::{WRONG_PASSWORD, login_error};
 use crate::server::resp::pause::{self, Scope};
-use crate::server::resp::session::{DEFAULT_USER, ReplyMode, Session};
+use crate::server::resp::session::{ReplyMode, Session};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,7 +59,9 @@ pub(super) fn client_row(subcommand: &[u8]) -> Option<&'static Spec> {
     static TRACKING: Spec = CLIENT.with(&[Behavior::ChangesTracking, Behavior::NeedsOwnConnection]);
     let rows = [
         ("caching", &CACHING),
-        ("list", &client_list::LIST),
+        ("kill", &client_list::ORDER),
+        ("list", &client_list::ORDER),
+        ("unblock", &client_list::ORDER),
         ("reply", &SETTING),
         ("setname", &SETTING),
         ("tracking", &TRACKING),
@@ -251,8 +253,6 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("id", 2) => Reply::Integer(session.id),
         ("getname", 2) if session.name.is_empty() => Reply::Nil,
         ("getname", 2) => bulk(&*session.name),
-        ("kill", 3..) => client_list::kill(session, args)?,
-        ("kill", _) => return Err(wrong_arity("client|kill")),
         ("info", 2) => client_list::info(session),
         ("setinfo", 4) => {
             let attribute = excerpt(args.get(2));
@@ -267,14 +267,6 @@ fn client(session: &mut Session, args: &Args<'_>) -> CommandResult {
         ("setname", 3) => {
             session.name = client_name(args.get(2))?;
             Reply::Ok
-        }
-        ("unblock", 3 | 4) => {
-            let how = match (args.len(), &args.option(3)[..]) {
-                (3, _) | (_, "TIMEOUT") => Unblock::Timeout,
-                (_, "ERROR") => Unblock::Error,
-                _ => return Err(CommandError::new("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")),
-            };
-            Reply::from_bool(session.unblock(args.integer(2)?, how))
         }
         ("pause", 3 | 4) | ("unpause", 2) => pause_clients(session, args)?,
         ("tracking", 3..) => tracking::configure(session, args)?,

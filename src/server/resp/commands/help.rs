@@ -2,9 +2,9 @@
 //! only what catstore supports.
 
 use super::{CommandResult, Spec, session};
-use crate::kv::Reply;
-use crate::kv::types::args::Args;
+use crate::kv::types::args::{Args, wrong_arity};
 use crate::kv::types::table;
+use crate::kv::{CommandError, Reply};
 use crate::server::resp::session::Session;
 
 /// Stands in for the table entry of a command that is called with `HELP`. It accesses no keys, even if the
@@ -34,9 +34,9 @@ INFO
     Return information about this connection.
 KILL <ip:port> | [ID <id>] [ADDR <ip:port>] [LADDR <ip:port>] [TYPE <type>] [USER <name>] [MAXAGE \
 <seconds>] [SKIPME (YES|NO)]
-    Close connections to this node.
+    Close connections, on any node.
 LIST [TYPE (NORMAL|PUBSUB) | ID <id> ...]
-    Return information about the connections to this node.
+    Return information about the connections to all nodes.
 NO-EVICT (ON|OFF)
     Accepted for compatibility. Has no effect.
 NO-TOUCH (ON|OFF)
@@ -54,7 +54,7 @@ TRACKING (ON|OFF) [REDIRECT <id>] [BCAST] [PREFIX <prefix> ...] [OPTIN] [OPTOUT]
 TRACKINGINFO
     Return the tracking settings of this connection.
 UNBLOCK <clientid> [TIMEOUT|ERROR]
-    Unblock a blocked client that is connected to this node.
+    Unblock a blocked client.
 UNPAUSE
     End a pause.",
     ),
@@ -89,7 +89,7 @@ SLOTS
     Return details about all commands.
 COUNT
     Return the number of commands.
-DOCS
+DOCS [<command-name> ...]
     Accepted for compatibility. Returns an empty reply.
 GETKEYS <command> [<arg> ...]
     Return the keys of a command.
@@ -155,7 +155,7 @@ PURGE
     Accepted for compatibility. Has no effect.
 STATS
     Return the current and the peak resident memory of the node.
-USAGE <key>
+USAGE <key> [SAMPLES <count>]
     Return the approximate number of bytes that <key> and its value occupy.",
     ),
     (
@@ -177,7 +177,7 @@ SHARDNUMSUB [<channel> ...]
         "SCRIPT <subcommand> [<arg> ...]. Subcommands are:
 EXISTS <sha1> [<sha1> ...]
     Return whether each of the scripts is available.
-FLUSH
+FLUSH [ASYNC|SYNC]
     Remove the loaded scripts from the script cache.
 KILL
     Accepted for compatibility. Scripts are stopped when they reach their time limit.
@@ -216,10 +216,32 @@ pub(super) const fn server_text(command: &[u8]) -> Option<&'static str> {
     None
 }
 
+/// Returns the subcommands that the help text of `command` lists, in upper case, each with the syntax of its arguments.
+fn usages(command: &[u8]) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
+    let lines = text(command).unwrap_or_default().lines().skip(1);
+    lines
+        .filter(|line| line.starts_with(char::is_uppercase))
+        .map(|line| line.split_once(' ').unwrap_or((line, "")))
+}
+
 /// Returns the subcommands that the help text of `command` lists, in upper case.
 pub(super) fn subcommands(command: &str) -> impl Iterator<Item = &'static str> {
-    let lines = text(command.as_bytes()).unwrap_or_default().lines().skip(1);
-    lines.filter(|line| line.starts_with(char::is_uppercase)).filter_map(|line| line.split(' ').next())
+    usages(command.as_bytes()).map(|(name, _)| name)
+}
+
+/// Checks that the help text has the subcommand in `args`, and allows its number of arguments.
+pub(in crate::server::resp) fn check_subcommand(args: &Args<'_>) -> Result<(), CommandError> {
+    let Some(count) = args.len().checked_sub(2) else { return Ok(()) };
+    let wanted = args.option(1);
+    let mut usages = usages(args.get(0)).chain([("HELP", "")]);
+    let (name, syntax) =
+        usages.find(|(name, _)| *name == &wanted[..]).ok_or_else(|| args.unknown_subcommand())?;
+    let words = syntax.split(' ').skip_while(|word| word.starts_with('[') && word.ends_with(']'));
+    let required = words.take_while(|word| word.starts_with(['<', '('])).count();
+    if count == required || count > required && syntax.contains('[') {
+        return Ok(());
+    }
+    Err(wrong_arity(&format!("{}|{}", args.name(), name.to_ascii_lowercase())))
 }
 
 /// Returns `true` if `arguments` is `<command> HELP` for a command that has subcommands.

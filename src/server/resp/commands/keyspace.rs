@@ -17,7 +17,6 @@ use crate::router::{DEFAULT_TIMEOUT, Options, Scope};
 use crate::server::auth::{audited, with_restore_point};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::session::Session;
-use crate::system::random_u64;
 use std::time::Duration;
 
 pub(super) const COMMANDS: &[Spec] = &[
@@ -35,6 +34,8 @@ const KEY_OVERHEAD: usize = 64;
 const MAX_PATTERN_BYTES: usize = 2 * MAX_KEY_LEN;
 /// Maximum number of pattern matching steps per page. A page holds at most 1 MiB of keys.
 const MAX_MATCH_STEPS: u64 = 16 << 20;
+/// So many of these steps may run on a network thread.
+const MAX_INLINE_MATCH_STEPS: u64 = 32 << 10;
 /// How long a command may keep fetching pages.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -122,6 +123,17 @@ struct NamePage {
     after: Option<Vec<u8>>,
 }
 
+impl NamePage {
+    /// Removes the keys that do not match `pattern`. Changes nothing if that takes more than `max_steps`.
+    fn keep_matching(&mut self, pattern: &[u8], max_steps: u64) -> Result<()> {
+        let mut matcher = glob::limited_to(max_steps);
+        let matches = self.keys.iter().map(|key| matcher.matches(pattern, key));
+        let mut matches = matches.collect::<Result<Vec<bool>>>()?.into_iter();
+        self.keys.retain(|_| matches.next() == Some(true));
+        Ok(())
+    }
+}
+
 /// Lists the keys of the selected database that the client may read.
 struct KeyLister<'a> {
     node: &'a Node,
@@ -187,21 +199,23 @@ impl<'a> KeyLister<'a> {
         }
     }
 
-    /// Picks one of the hundred keys that follow a random position.
     async fn random_key(&self) -> Result<Reply> {
-        let random = random_u64()?;
-        let mut keys = self.page(b"", Some(vec![random as u8]), 100).await?.keys;
+        let options = Options::new(DEFAULT_TIMEOUT);
+        if let Some(key) =
+            self.node.router.random_key(self.caller, self.database, &self.scope, options).await?
+        {
+            return Ok(bulk(split_database(&key).1.to_vec()));
+        }
+        // A few keys may hide among many that have expired.
         let mut after = None;
-        // A page can be empty even though more pages follow, if all of its keys have expired.
-        while keys.is_empty() {
-            NamePage { keys, after } = self.page(b"", after, 100).await?;
-            if after.is_none() {
-                break;
+        loop {
+            let mut page = self.page(b"", after, 1).await?;
+            if !page.keys.is_empty() || page.after.is_none() {
+                return Ok(page.keys.pop().map_or(Reply::Nil, bulk));
             }
+            after = page.after;
             self.check_may_continue()?;
         }
-        let index = (random >> 8) as usize % keys.len().max(1);
-        Ok(keys.into_iter().nth(index).map_or(Reply::Nil, bulk))
     }
 
     fn check_may_continue(&self) -> Result<()> {
@@ -225,23 +239,19 @@ impl<'a> KeyLister<'a> {
         if prefix.len() > MAX_KEY_LEN {
             return Ok(NamePage { keys: Vec::new(), after: None });
         }
-        let page = self.page(prefix, after, limit).await?;
+        let mut page = self.page(prefix, after, limit).await?;
         if page.keys.is_empty() || &pattern[prefix.len()..] == b"*" {
             return Ok(page);
         }
-        // Matching runs off the network thread, and counts toward the limit on concurrent listings.
+        if page.keep_matching(pattern, MAX_INLINE_MATCH_STEPS).is_ok() {
+            return Ok(page);
+        }
+        // Longer matching runs off the network thread, and counts toward the limit on concurrent listings.
         let permit = self.node.router.list_permit(self.caller, DEFAULT_TIMEOUT).await?;
         let pattern = pattern.to_vec();
         blocking(move || {
             let _permit = permit;
-            let mut matcher = glob::limited_to(MAX_MATCH_STEPS);
-            let mut keys = Vec::new();
-            for key in page.keys {
-                if matcher.matches(&pattern, &key)? {
-                    keys.push(key);
-                }
-            }
-            Ok(NamePage { keys, after: page.after })
+            page.keep_matching(&pattern, MAX_MATCH_STEPS).map(|()| page)
         })
         .await
     }

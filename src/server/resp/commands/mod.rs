@@ -246,6 +246,8 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Spec> {
     get_ignoring_case(&BY_NAME, name)
 }
 
+pub(super) use help::check_subcommand;
+
 /// Returns the command's own row, unless its subcommand is executed in another way.
 pub(super) fn for_subcommand(spec: &'static Spec, arguments: &[Bytes]) -> &'static Spec {
     if !spec.has_subcommands {
@@ -289,7 +291,14 @@ pub(super) async fn execute_locally(
     let args = session.args(arguments);
     match spec.handler {
         Handler::Session(run) => run(session, &args),
-        Handler::Offloaded(run) | Handler::Keyspace(run) => run(session, &args).await,
+        Handler::Keyspace(run) => run(session, &args).await,
+        Handler::Offloaded(run) => {
+            let reply = run(session, &args).await;
+            // It may have been a `CLIENT KILL` of this connection.
+            session.closing |= std::ptr::eq(spec, &client_list::ORDER)
+                && session.node.activity.clients.get(session.id).is_none();
+            reply
+        }
         Handler::Libraries => Box::pin(script::function(session, &args)).await,
         // This is only reached by `UNWATCH` inside a transaction. `EXEC` clears the watched keys anyway.
         Handler::Control(_) => Ok(Reply::Ok),

@@ -13,13 +13,13 @@ use crate::node::Node;
 use crate::server::resp::session::Session;
 
 pub(in crate::server::resp) const NO_REPLICAS: CommandError = CommandError::new(
-    "ERR catstore cannot be the master of a Redis replica; for an RDB file, run `redis-cli --rdb FILE` (6.2 or later) \
-     or `catstore export FILE`",
+    "ERR catstore cannot be the master of a Redis replica; for an RDB file, \
+     run `redis-cli --rdb FILE -u URL` (6.2 or later) or `catstore export FILE`",
 );
 /// `OK` would let a backup job go on to copy a file that is stale or missing.
 const NO_DUMP_FILE: CommandError = CommandError::new(
-    "ERR catstore writes no dump.rdb, because every write is already on disk; for a copy, run `redis-cli --rdb FILE` \
-     or `catstore backup FILE`",
+    "ERR catstore writes no dump.rdb, because every write is already on disk; for a copy, \
+     run `redis-cli --rdb FILE -u URL` or `catstore backup FILE`",
 );
 
 pub(super) const COMMANDS: &[Spec] = &[

@@ -4,6 +4,7 @@ use super::statistics::{self, SlowLogSetting};
 use super::topology::{is_read_only, own_port, replication_info};
 use super::{Behavior, CommandResult, Handler, Spec, bulk, row, session};
 use crate::access::Role;
+use crate::activity::blocked;
 use crate::api::DatabasePolicy;
 use crate::clock::wall_clock_us;
 use crate::kv::types::args::{Args, excerpt, wrong_arity};
@@ -15,8 +16,8 @@ use crate::kv::{CommandError, DatabaseCounts, NotifyFlags, Reply, glob};
 use crate::router::{Options, script_cache};
 use crate::server::resp::Port;
 use crate::server::resp::errors::from_error;
+use crate::server::resp::pause;
 use crate::server::resp::session::Session;
-use crate::server::resp::{blocked, pause};
 use crate::system::memory_limit;
 use crate::system::{cpu_seconds, peak_resident_bytes, resident_bytes};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -66,7 +67,7 @@ const INFO_SECTIONS: &str = "Server Clients Memory Persistence Stats Replication
 const INFO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The read-only parameters that clients and monitoring tools query with `CONFIG GET`.
-const SETTINGS: &str = "appendfsync=always appendonly=yes proto-max-bulk-len=67108864 \
+const SETTINGS: &str = "appendfsync=always appendonly=yes locale-collate=C proto-max-bulk-len=67108864 \
     replica-read-only=no save= slave-read-only=no timeout=0";
 /// The parameters that tune the in-memory encodings of Redis, with their defaults. Changing them has no effect.
 const ENCODING_SETTINGS: &str = "hash-max-listpack-entries=512 hash-max-listpack-value=64 hash-max-ziplist-entries=512 \
@@ -144,10 +145,16 @@ async fn config_set(session: &Session, args: &Args<'_>) -> CommandResult {
     for [name, value] in args.rest(2).as_chunks().0 {
         let name = excerpt(name).to_ascii_lowercase();
         if name == NOTIFICATIONS_SETTING {
+            if value.contains(&b'm') {
+                return Err(format!(
+                    "ERR CONFIG SET cannot change '{name}'; there are no keymiss events, so leave out 'm'"
+                )
+                .into());
+            }
             notifications = Some(NotifyFlags::parse(value).ok_or_else(|| {
                 format!(
                     "ERR CONFIG SET failed (possibly related to argument '{name}') - Invalid event class character. \
-                     Use 'Ag$lshzxeKEtmdn'."
+                     Use 'Ag$lshzxeKEtdn'."
                 )
             })?);
         } else if let Some(setting) = SlowLogSetting::parse(&name, value)? {

@@ -3,12 +3,13 @@
 use super::pubsub::next_delivery;
 use super::{ABANDONED, Client, size_of_request, unless_abandoned};
 use crate::access::Role;
+use crate::activity::blocked::{Registration, Unblock};
 use crate::kv::{Command, CommandError, Reply};
 use crate::limits::GaugeGuard;
-use crate::server::resp::blocked::{Registration, Unblock};
 use crate::server::resp::commands::{self, Behavior};
 use crate::server::resp::errors::from_error;
 use crate::server::resp::pause::{self, Scope};
+use crate::server::resp::session::ReplyMode;
 use bytes::Bytes;
 use std::cell::Cell;
 use std::io;
@@ -50,6 +51,13 @@ impl Client {
         if !self.transport.charge_input() && !self.transport.wait_for_input_memory().await {
             return Err(io::ErrorKind::OutOfMemory.into());
         }
+        self.wait_for_end_of_pause(scope).await?;
+        self.transport.pending_request_bytes = 0;
+        Ok(())
+    }
+
+    /// Sends the finished replies, and waits while commands of this `scope` are paused.
+    pub(super) async fn wait_for_end_of_pause(&mut self, scope: Scope) -> io::Result<()> {
         self.transport.write_now().transpose()?;
         let _waiting = GaugeGuard::new(&pause::WAITING);
         let mut stopping = self.session.node.stopping();
@@ -58,7 +66,6 @@ impl Client {
             () = self.transport.disconnected() => return Err(io::ErrorKind::ConnectionAborted.into()),
             _ = stopping.wait_for(|stopping| *stopping) => return Err(io::ErrorKind::ConnectionAborted.into()),
         }
-        self.transport.pending_request_bytes = 0;
         self.session.check_token_unchanged()
     }
 
@@ -74,9 +81,31 @@ impl Client {
         reply.unwrap_or(Err(ABANDONED))
     }
 
+    /// Returns whether a blocking command should join the pipeline, and share its commit if it finds something. A
+    /// command that comes alone usually has to wait.
+    pub(super) fn may_attempt(&self, command: &Command) -> bool {
+        let has_company = !self.pipeline.is_empty() || !self.transport.parser.buffer.is_empty();
+        has_company
+            && !command.is_read()
+            && self.may_overlap()
+            && !self.session.node.push.has_monitors()
+            && self.session.reply_mode == ReplyMode::On
+            && self.session.node.router.supports_attempts()
+    }
+
     /// Executes a blocking command, and sends the replies to earlier commands while it waits. Returns `None` if the
-    /// connection should be closed without a reply.
+    /// connection is closing without a reply.
     pub(super) async fn block(&mut self, command: Command) -> io::Result<Option<Reply>> {
+        self.listing.settings.lock().is_blocked = true;
+        let reply = self.wait_for_reply(command).await?;
+        self.listing.settings.lock().is_blocked = false;
+        let was_killed = self.session.node.activity.clients.get(self.session.id).is_none();
+        let reply = reply.filter(|reply| !was_killed || *reply != Reply::NilArray);
+        self.session.closing |= was_killed || reply.is_none();
+        Ok(reply)
+    }
+
+    async fn wait_for_reply(&mut self, command: Command) -> io::Result<Option<Reply>> {
         let node = Arc::clone(&self.session.node);
         let caller = self.session.caller.clone().ok_or(io::ErrorKind::PermissionDenied)?;
         let mut registration = Registration::new(self.session.id, &caller);

@@ -21,16 +21,13 @@ use super::parser::{Arguments, MAX_RETAINED_ARGUMENTS};
 use super::pause;
 use super::session::{ReplyMode, Session};
 use super::transaction::TransactionState;
-use super::transport::Transport;
+use super::transport::{REQUEST_TIMEOUT, Transport};
 use crate::access::Caller;
 use crate::activity::clients::{Progress, Settings};
 use crate::api::Condition;
-use crate::clock::wall_clock_ms;
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use crate::kv::types::args::{SYNTAX, excerpt, wrong_arity};
-use crate::kv::{
-    Command, CommandError, CommandErrorKind, Cost, Expiry, Reply, Set, StringCommand, Transaction, Ttl,
-};
+use crate::kv::{Command, CommandError, CommandErrorKind, Cost, Reply, Set, StringCommand, Transaction};
 use crate::limits::{GaugeGuard, UNCHARGED_BYTES, offload, pools};
 use crate::node::{Affinity, Node};
 use crate::push::Subscriber;
@@ -54,8 +51,6 @@ const SKIPPED_BYTES_PER_TURN: usize = 512;
 /// The number of arguments for which an idle connection keeps room.
 const IDLE_ARGUMENTS: usize = 8;
 const YIELD_AFTER: Duration = Duration::from_micros(100);
-/// How long an incomplete request may make no progress.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bytes that a connection may exchange before it authenticates. They are not charged to the memory budgets.
 const MAX_ANONYMOUS_TRAFFIC: usize = UNCHARGED_BYTES;
 /// Maximum size of a read before authentication. This limits how much reply data pipelined requests can generate.
@@ -107,6 +102,7 @@ pub(in crate::server) async fn serve(node: Arc<Node>, mut socket: Socket, port: 
         match exit {
             Ok(Exit::ChangeThread) => {}
             Ok(Exit::Close) => return client.transport.close().await,
+            Err(_) if client.session.closing => return client.transport.close().await,
             Err(error) => break error,
         }
     };
@@ -559,7 +555,11 @@ impl Client {
                 }
                 Ok(command) if command.block_timeout_ms().is_some() => {
                     self.track_reads([(spec, &command)]);
-                    return Some(Request::Blocking(command));
+                    if !self.may_attempt(&command) {
+                        return Some(Request::Blocking(command));
+                    }
+                    self.pipeline.has_attempts = true;
+                    (Transaction::attempt(command), PendingReply::Command)
                 }
                 Ok(command) if size > CHUNK_SIZE && large_set(&command).is_some() => {
                     return Some(Request::Upload(command));
@@ -595,7 +595,7 @@ impl Client {
         };
 
         // Add the transaction, unless its messages could overtake earlier ones.
-        if !self.pipeline.accepts(&transaction, &self.session.node.router) {
+        if !self.pipeline.accepts(&transaction) {
             return Some(Request::NextPipeline(Box::new((transaction, pending))));
         }
         self.transport.pending_request_bytes += size + self.pipeline.sources.add(&transaction);
@@ -611,7 +611,11 @@ impl Client {
     #[inline(never)]
     fn answer_in_pipeline(&mut self, spec: &'static Spec, arguments: &Arguments, size: usize) -> bool {
         let is_plain = self.subscriber.is_none() && self.tracking.is_none() && size <= UNCHARGED_BYTES;
-        if !spec.has(Behavior::JoinsPipeline) || !is_plain || self.pipeline.is_empty() {
+        if !spec.has(Behavior::JoinsPipeline)
+            || !is_plain
+            || self.pipeline.is_empty()
+            || self.pipeline.has_attempts
+        {
             return false;
         }
         let Some(reply) = commands::execute_locally(&mut self.session, spec, arguments).now_or_never() else {
@@ -684,14 +688,7 @@ impl Client {
             }
             Request::Invalid(error) => Err(error),
             Request::Blocking(command) => {
-                self.listing.settings.lock().is_blocked = true;
-                let reply = Box::pin(self.block(command)).await?;
-                let was_killed = self.session.node.activity.clients.get(self.session.id).is_none();
-                self.session.closing |= was_killed;
-                let Some(reply) = reply.filter(|reply| !was_killed || *reply != Reply::NilArray) else {
-                    self.session.closing = true;
-                    return Ok(());
-                };
+                let Some(reply) = Box::pin(self.block(command)).await? else { return Ok(()) };
                 // Exclude the time spent blocked from the latency metric.
                 started = Instant::now();
                 Ok(reply)
@@ -721,7 +718,6 @@ impl Client {
                 }
                 let changes_tracking = spec.is_exec() && self.transaction.changes_tracking();
                 let reply = metered(&mut cost, pin!(self.execute(spec, &arguments))).await;
-                self.session.await_interrupted().await;
                 let updated = self.update_tracking().await;
                 if changes_tracking {
                     self.flush_cache();
@@ -832,13 +828,13 @@ impl Client {
     /// Stores the value of a large `SET` chunk by chunk.
     async fn upload(&self, command: &Command) -> Result<Reply, CommandError> {
         let set = large_set(command).ok_or(SYNTAX)?;
-        let ttl_ms = match set.ttl {
-            Ttl::Never | Ttl::Keep => None,
-            Ttl::Until(Expiry::In(after)) => Some(after.max(1) as u64),
-            Ttl::Until(Expiry::At(at)) => Some(at.saturating_sub(wall_clock_ms() as i64).max(1) as u64),
+        let put = Put {
+            key: set.key,
+            content_type: String::new(),
+            ttl: set.ttl,
+            condition: set.condition,
+            id: None,
         };
-        let put =
-            Put { key: set.key, content_type: String::new(), ttl_ms, condition: set.condition, id: None };
         let length = set.value.len() as u64;
         let router = &self.session.node.router;
         let options = self.session.options();
@@ -870,7 +866,7 @@ fn is_discarded(error: &Error) -> bool {
 fn large_set(command: &Command) -> Option<Set> {
     match command {
         Command::String(StringCommand::Set(set @ Set { get: false, if_value: None, .. }))
-            if set.value.len() > CHUNK_SIZE && set.ttl != Ttl::Keep =>
+            if set.value.len() > CHUNK_SIZE =>
         {
             Some(set.clone())
         }

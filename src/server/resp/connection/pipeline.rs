@@ -10,11 +10,12 @@ use super::tracking::ActiveTracking;
 use super::{ABANDONED, Client, NO_MEMORY, unless_abandoned};
 use crate::activity::Execution;
 use crate::error::Result;
-use crate::kv::{Command, Cost, Key, Message, Outcome, Reply, SharedSources, Transaction};
-use crate::router::{self, Finished, InFlight, Progress, Router, metered};
+use crate::kv::{Cost, Key, Message, Outcome, Reply, SharedSources, Transaction};
+use crate::router::{self, Finished, InFlight, Progress, metered};
 use crate::server::resp::Port;
 use crate::server::resp::errors::{error_of, from_error};
 use crate::server::resp::journal::Journal;
+use crate::server::resp::pause::{self, Scope};
 use crate::server::resp::session::Session;
 use crate::server::resp::transaction::ExecReplies;
 use crate::server::resp::transport::Transport;
@@ -72,6 +73,8 @@ pub(super) struct Pipeline {
     /// The scripts whose sources count toward the size of `transactions`.
     pub sources: SharedSources,
     has_messages: bool,
+    /// Whether one of `transactions` is an [attempt](Transaction::attempt).
+    pub has_attempts: bool,
     /// The number of transactions that the next pipeline is likely to have.
     expected_len: usize,
 }
@@ -88,19 +91,9 @@ impl Pipeline {
     }
 
     /// Returns whether `transaction` may join. Its own messages are sent when it commits, and must not overtake the
-    /// messages that are waiting here, or those of a transaction for another group.
-    pub(super) fn accepts(&self, transaction: &Transaction, router: &Router) -> bool {
-        if !transaction.may_publish() {
-            return true;
-        }
-        // Few scripts publish, so scripts for different groups still run concurrently.
-        let is_script = |transaction: &Transaction| matches!(transaction.commands[..], [Command::Script(_)]);
-        let is_ordered_after = |previous: &Transaction| {
-            is_script(previous) && is_script(transaction)
-                || router.group_of(previous) == router.group_of(transaction)
-        };
-        !self.has_messages
-            && self.transactions.iter().rfind(|previous| previous.may_publish()).is_none_or(is_ordered_after)
+    /// messages that are waiting here.
+    pub(super) fn accepts(&self, transaction: &Transaction) -> bool {
+        !self.has_messages || !transaction.may_publish()
     }
 
     #[inline(always)]
@@ -186,14 +179,55 @@ impl Client {
         Ok(())
     }
 
+    /// Returns whether the transactions may be in flight with others. Messages are sent in the order of the
+    /// replies, and so are invalidations and redirects.
+    pub(super) fn may_overlap(&self) -> bool {
+        !self.pipeline.has_messages
+            && self.subscriber.is_none()
+            && self.tracking.is_none()
+            && self.session.port != Port::Cluster
+    }
+
+    /// Executes transactions among which are blocking commands. One that finds nothing waits, and those behind it
+    /// wait for it.
+    async fn execute_with_attempts(&mut self, send_replies: bool) -> io::Result<()> {
+        let (mut replier, in_flight) = self.replier(send_replies);
+        replier.answer_all(in_flight).await?;
+        if !replier.transport.charge_input() && !replier.transport.wait_for_input_memory().await {
+            replier.pipeline.transactions.clear();
+            return replier.fail_for_lack_of_memory().await;
+        }
+        let mut rest = std::mem::take(&mut self.pipeline.transactions);
+        while !rest.is_empty() {
+            rest = self.replier(send_replies).0.answer_until_blocked(rest).await?;
+            if rest.is_empty() {
+                break;
+            }
+            let command = rest.remove(0).commands.remove(0);
+            self.publish_progress(self.journal.next_name());
+            let reply = self.block(command).await?.ok_or_else(|| self.transport.hang_up())?;
+            let result = Ok(Outcome::Executed([reply].into()));
+            self.replier(send_replies).0.answer(vec![result], &Cost::default(), Instant::now()).await?;
+            if self.session.closing {
+                return Err(self.transport.hang_up());
+            }
+            self.session.check_token_unchanged()?;
+            let scope = if rest.iter().all(Transaction::is_read_only) { Scope::All } else { Scope::Writes };
+            if !rest.is_empty() && pause::end_of(scope).is_some() {
+                self.wait_for_end_of_pause(scope).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Submits the transactions that have been collected as a batch. If they must run alone instead, this
     /// answers the batches in flight, and then executes them.
     async fn submit_or_execute(&mut self, send_replies: bool) -> io::Result<()> {
-        // Messages are sent in the order of the replies, and so are invalidations and redirects.
-        let may_overlap = !self.pipeline.has_messages
-            && self.subscriber.is_none()
-            && self.tracking.is_none()
-            && self.session.port != Port::Cluster;
+        self.pipeline.sources = SharedSources::default();
+        if std::mem::take(&mut self.pipeline.has_attempts) {
+            return Box::pin(self.execute_with_attempts(send_replies)).await;
+        }
+        let may_overlap = self.may_overlap();
         let (mut replier, in_flight) = self.replier(send_replies);
         let session = replier.session;
         if replier.pipeline.transactions.is_empty() && !in_flight.is_empty() {
@@ -203,7 +237,6 @@ impl Client {
         // Requests join the pipeline only for an authenticated client.
         let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
         let transactions = std::mem::take(&mut replier.pipeline.transactions);
-        replier.pipeline.sources = SharedSources::default();
         replier.pipeline.expected_len = transactions.len().min(IDLE_CAPACITY);
 
         // Without memory for the requests, fail them all before any is executed.
@@ -328,6 +361,24 @@ impl Replier<'_> {
             self.answer_next(&mut rest, Cost::default(), Instant::now()).await?;
         }
         if self.pipeline.is_empty() { Ok(()) } else { self.session.check_token_unchanged() }
+    }
+
+    /// Executes and answers `transactions`. Returns those from the first attempt on that finds nothing.
+    async fn answer_until_blocked(&mut self, transactions: Vec<Transaction>) -> io::Result<Vec<Transaction>> {
+        let session = self.session;
+        let caller = session.caller.as_ref().ok_or(io::ErrorKind::PermissionDenied)?;
+        let mut execution = session.node.router.pipeline(caller, transactions, session.options());
+        while !execution.is_done() {
+            let started = Instant::now();
+            let mut cost = Cost::default();
+            let results = self.wait_for(metered(&mut cost, pin!(execution.next())), started).await?;
+            let results = results.unwrap_or_default();
+            if self.pipeline.answerable(results.len()) > 0 {
+                self.answer(results, &cost, started).await?;
+            }
+            session.check_token_unchanged()?;
+        }
+        Ok(execution.into_held_back())
     }
 
     /// Waits for the next results of `execution`, which may cover only a part of it, and answers their requests.

@@ -180,7 +180,7 @@ impl Client {
         }
         if mailbox.is_closed() {
             log::warn!(
-                "disconnecting Redis client {}: it, or this node, has fallen too far behind its messages",
+                "disconnecting Redis client {}: it has fallen too far behind its messages, or may have missed one",
                 session.id
             );
             return Err(io::Error::other("the subscriber is too slow"));

@@ -1,5 +1,6 @@
 //! When compactions run, and that they change no row. Without `patches/leveldb`, these tests fail.
 
+use crate::error::ErrorCode;
 use crate::store::leveldb::LevelDbState;
 use crate::store::state::{State as _, WriteBatch};
 use crate::store::tests::leveldb_context;
@@ -80,6 +81,57 @@ fn flush_into_a_gap_of_a_running_compaction_hides_no_row() {
     assert_eq!((0..many.end).find(|key| length_of(&database, *key).is_none()), None);
 }
 
+/// Returns the paths that the next tables in `dir` will have.
+fn next_tables(dir: &Path) -> impl Iterator<Item = std::path::PathBuf> {
+    (1..100).map(|number| dir.join(format!("{number:06}.ldb"))).filter(|path| !path.exists())
+}
+
+#[test]
+fn failed_flush_during_a_manual_compaction_is_an_error() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    for _ in 0..2 {
+        (0..100_000).for_each(|key| put(&database, key, 1));
+        flush(&database);
+    }
+    let free = next_tables(dir.path()).count();
+    std::thread::scope(|scope| {
+        let compaction = scope.spawn(|| database.compact(&0, &i32::MAX));
+        while next_tables(dir.path()).count() == free && !compaction.is_finished() {}
+        next_tables(dir.path()).for_each(|path| drop(std::fs::create_dir(path)));
+        put(&database, 1, 1);
+        flush(&database);
+    });
+    assert!(database.put(WriteOptions::new(), 1, &[]).is_err());
+}
+
+#[test]
+fn a_table_that_is_gone_is_damage_and_one_that_cannot_be_written_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("index");
+    let write = |state: &LevelDbState| {
+        state.write_large(WriteBatch { changes: vec![(b"a".to_vec(), Some(vec![1]))] })
+    };
+    let state = LevelDbState::open(&path, true, &leveldb_context()).unwrap();
+    write(&state).and_then(|()| state.flush()).unwrap();
+    // A write to the start of this file fails with EIO.
+    next_tables(&path).for_each(|table| std::os::unix::fs::symlink("/proc/self/mem", table).unwrap());
+    let error = write(&state).and_then(|()| state.flush()).unwrap_err();
+    assert_eq!(error.code(), ErrorCode::StorageFailure, "{error}");
+
+    let database = open(dir.path());
+    put(&database, 1, 1);
+    flush(&database);
+    drop(database);
+    for table in std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()) {
+        if table.extension().is_some_and(|extension| extension == "ldb") {
+            std::fs::remove_file(&table).unwrap();
+            std::os::unix::fs::symlink("not-mounted", table).unwrap();
+        }
+    }
+    assert!(open(dir.path()).get(ReadOptions::new(), 1).unwrap_err().to_string().contains("Corruption"));
+}
+
 #[test]
 fn scans_trigger_compactions_but_point_reads_do_not() {
     let dir = tempfile::tempdir().unwrap();
@@ -142,13 +194,11 @@ proptest! {
 }
 
 #[test]
-fn scan_does_not_pass_over_tombstones_beyond_its_end() {
+fn scan_does_not_pass_over_tombstones_outside_its_range() {
     let dir = tempfile::tempdir().unwrap();
     let state = LevelDbState::open(&dir.path().join("index"), true, &leveldb_context()).unwrap();
     let mut batch = WriteBatch::default();
     batch.changes.extend((0..200_000u32).map(|number| ([b"b", &number.to_be_bytes()[..]].concat(), None)));
-    // The bindings move a new iterator to the first row.
-    batch.put(b"a".to_vec(), Vec::new());
     state.write(&batch).unwrap();
     let cpu_time_of_scan = |to: &[u8]| {
         let before = clock_gettime(ClockId::ThreadCPUTime);

@@ -3,8 +3,8 @@
 use super::*;
 use crate::store::log::{LogWrite, RaftLog as _, SegmentLog};
 use crate::store::record::Meta;
+use crate::store::record::is_segment;
 use crate::store::tests::entry;
-use crate::store::value_log::is_segment;
 
 const RUNS: RunLimits = RunLimits { max_small_value: 1000, min_bytes: 100, max_bytes: 4000 };
 

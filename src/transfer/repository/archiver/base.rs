@@ -1,14 +1,16 @@
 //! Takes bases, and schedules the inspections between them.
 
+use super::inspect::Inspector;
 use super::uploads::Uploads;
 use super::{Archiver, LastBase, POLL_INTERVAL, Progress, RETRY_DELAY, Settings, Stream};
-use crate::api::{BackupView, SlotSet};
+use crate::api::BackupView;
 use crate::backoff::Backoff;
 use crate::encoding::codec::Blob;
 use crate::encoding::text::{format_bytes, format_time};
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::replay::{self, ArchiveRequest};
-use crate::transfer::backup::{SNAPSHOT_LIFETIME, while_held};
+use crate::kv::dump::export::SNAPSHOT_LIFETIME;
+use crate::kv::history::replay::{self, ArchiveRequest};
+use crate::transfer::backup::while_held;
 use crate::transfer::repository::catalog::{Catalog, MAX_CLOCK_STEP_MS};
 use crate::transfer::repository::format::{self, Base, Part, TimelineId};
 use crate::transfer::repository::log_reader;
@@ -37,7 +39,7 @@ impl Archiver<'_> {
         let keep = self.keep();
         let mut inspect_at = Instant::now();
         let mut idle_inspect_at = inspect_at;
-        let mut last_period = initial.periods(&SlotSet::all()).last().map_or(0, |period| *period.start());
+        let mut inspector = Inspector::new(initial);
         while !self.is_stopping() {
             let streams: Vec<_> = self
                 .streams
@@ -79,7 +81,7 @@ impl Archiver<'_> {
             if open().count() == streams.len() && !streams.is_empty() && Instant::now() >= due_at {
                 self.needs_inspection.store(false, Ordering::Relaxed);
                 let started = Instant::now();
-                let inspected = self.inspect(open().collect(), &mut last_period);
+                let inspected = self.inspect(&mut inspector, open().collect());
                 let repaired = self.repair_settings(&mut recorder.lock());
                 if self.observe("checking and expiring objects", inspected.and(repaired)).is_none() {
                     self.needs_inspection.store(true, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 //! A group is *idle* while its entries only tell the time. Those can wait, because losing them loses no data.
 
 use crate::encoding::codec::Blob;
-use crate::kv::dump::replay::EntrySummary;
+use crate::kv::history::replay::EntrySummary;
 use crate::transfer::repository::catalog::MAX_CLOCK_STEP_MS;
 use std::time::{Duration, Instant};
 

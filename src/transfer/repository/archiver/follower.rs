@@ -5,16 +5,13 @@ use super::uploads::Uploads;
 use super::{Archiver, POLL_INTERVAL, Stream, idle_interval};
 use crate::encoding::codec::Blob;
 use crate::error::Error;
-use crate::kv::dump::replay;
+use crate::kv::history::replay;
 use crate::transfer::repository::catalog::Catalog;
 use crate::transfer::repository::format::{Cause, Segment, SegmentContents, TimelineId};
-use crate::transfer::repository::log_reader::{LogReader, Read};
+use crate::transfer::repository::log_reader::{FULL_PAGE_BYTES, LogReader, Read};
 use crate::transfer::repository::objects::STOP_GRACE;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
-
-/// A read of this many bytes is followed by the next at once.
-const BACKLOG_BYTES: usize = 1 << 20;
 
 impl Archiver<'_> {
     pub(super) fn follow(&self, group: u32, stream: &Stream, catalog: &Catalog) {
@@ -95,7 +92,7 @@ impl<'a> Follower<'a> {
             let is_available = entries.is_some();
             let bytes = self.add(&mut batcher, entries.unwrap_or_default())?;
 
-            let is_short = is_available && bytes < BACKLOG_BYTES;
+            let is_short = is_available && bytes < FULL_PAGE_BYTES;
             short_reads = if is_short && stopped_at.is_some() { short_reads + 1 } else { 0 };
             let is_complete = short_reads == 2 || group.members.is_empty() && bytes == 0;
             if is_complete || stopped_at.is_some_and(|at| !is_available || at.elapsed() > STOP_GRACE) {
@@ -116,7 +113,7 @@ impl<'a> Follower<'a> {
             {
                 progress.unchanged_until = progress.unchanged_until.max(batcher.unchanged_until());
             }
-            if bytes < BACKLOG_BYTES && stopped_at.is_none() {
+            if bytes < FULL_PAGE_BYTES && stopped_at.is_none() {
                 std::thread::sleep(POLL_INTERVAL);
             }
         }

@@ -1,17 +1,20 @@
-//! Renews the hold of a group.
+//! Renews the *hold* of a group: a replicated record that gives one archiver the lease, and makes the replicas keep
+//! the entries that it has not stored yet. Other commands learn from it where the repository is.
 
 use super::{Archiver, RENEWAL_INTERVAL, Stream};
 use crate::api::SlotSet;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::ArchiveHold;
-use crate::kv::dump::replay::ArchiveRequest;
+use crate::kv::history::replay::ArchiveRequest;
 use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, MAX_REPORT_BYTES};
 use crate::transfer::repository::format::Cause;
 use crate::transfer::repository::log_reader;
 use std::sync::atomic::Ordering;
 
-const FLUSH: HoldCommand = HoldCommand { archiver: 0, action: HoldAction::Flush };
+/// Asks the archiver to write a segment. It is the only request that needs no lease, so readers
+/// of the hold send it too.
+const HURRY: HoldCommand = HoldCommand { archiver: 0, action: HoldAction::Flush };
 
 /// Returns `None` if the group has diverged.
 pub(super) fn send(client: &Client, group: u32, command: HoldCommand) -> Result<Option<ArchiveHold>> {
@@ -31,7 +34,7 @@ pub(super) fn send(client: &Client, group: u32, command: HoldCommand) -> Result<
 pub fn flush(client: &Client, slots: &SlotSet) -> Result<()> {
     let view = client.cached_view();
     for group in view.groups.iter().filter(|group| view.slots.slots_of(group.group).overlaps(slots)) {
-        send(client, group.group, FLUSH)?;
+        send(client, group.group, HURRY)?;
     }
     Ok(())
 }
@@ -54,7 +57,7 @@ pub fn session_of(client: &Client) -> Result<Option<u32>> {
 pub(super) fn find_hold(client: &Client) -> Result<Option<ArchiveHold>> {
     let mut outcome = Ok(None);
     for group in client.cached_view().groups.iter().filter(|group| !group.members.is_empty()) {
-        match send(client, group.group, FLUSH) {
+        match send(client, group.group, HURRY) {
             Ok(Some(hold)) if hold.session.is_some() => return Ok(Some(hold)),
             Ok(_) => {}
             Err(error) => outcome = Err(error),
@@ -94,6 +97,7 @@ impl Archiver<'_> {
                     }
                     self.observe(&subject, self.publish(group, &hold));
                 }
+                // The group has diverged.
                 Some(None) => {
                     progress.iter().for_each(|progress| stream.break_off(progress.timeline, Cause::Rollback))
                 }

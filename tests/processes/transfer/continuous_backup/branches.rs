@@ -16,7 +16,7 @@ fn archive(repository: &Repository<'_>, node: &Node, options: &[&str]) -> String
 
 /// Runs the command with this position among those that `message` suggests.
 fn follow_advice(repository: &Repository<'_>, message: &str, position: usize, node: &Node) {
-    let advice = message.split("`catstore ").nth(position + 1).expect(message).split('`').next().unwrap();
+    let advice = message.split('`').nth(2 * position + 1).expect(message).split_once("catstore ").unwrap().1;
     let mut command = repository.command(&advice.split(' ').collect::<Vec<_>>());
     command.args(["--master", &node.address(), "--yes"]);
     run_command(command, b"").assert_exit(0);

@@ -221,3 +221,61 @@ fn list_notices_an_archiver_that_starts_while_it_waits() {
     let output = list.assert_exit(0);
     assert!(!output.contains("has not caught up"), "{output}");
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn a_listing_that_is_cut_short_without_a_token_is_completed() {
+    use std::io::{BufRead as _, Write as _};
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let archiver = repository.follow(&cluster.server.address(), &[]);
+    for key in ["a", "b", "c"] {
+        cluster.run(&["put", key, "1"]).assert_exit(0);
+        repository.catch_up();
+    }
+    drop(archiver);
+
+    // A bucket that lists two objects at a time.
+    let root = std::path::PathBuf::from(&repository.location);
+    let name_of = |path: &std::path::PathBuf| path.strip_prefix(&root).unwrap().to_str().unwrap().to_owned();
+    let files = catstore_harness::list_files(&root);
+    let objects = std::collections::BTreeMap::from_iter(
+        files.iter().map(|path| (name_of(path), std::fs::read(path).unwrap())),
+    );
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            let head: Vec<String> = std::io::BufReader::new(&stream)
+                .lines()
+                .map_while(Result::ok)
+                .take_while(|line| !line.is_empty())
+                .collect();
+            let Some(target) = head.first().and_then(|line| line.split(' ').nth(1)) else { continue };
+            let target = target.replace("%2F", "/");
+            let body = objects.get(target.trim_start_matches("/bucket/")).cloned().unwrap_or_else(|| {
+                let after =
+                    target.split(['?', '&']).find_map(|part| part.strip_prefix("start-after=")).unwrap_or("");
+                let rows =
+                    objects.iter().filter(|(name, _)| name.as_str() > after).take(2).map(|(name, bytes)| {
+                        format!(
+                            "<Contents><Key>{name}</Key><Size>{}</Size>\
+                        <LastModified>2020-01-01T00:00:00Z</LastModified></Contents>",
+                            bytes.len()
+                        )
+                    });
+                let rows = String::from_iter(rows);
+                format!("<ListBucketResult><IsTruncated>true</IsTruncated>{rows}</ListBucketResult>").into()
+            });
+            let head =
+                format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n", body.len());
+            let _ = (&stream).write_all(&[head.as_bytes(), &body].concat());
+        }
+    });
+
+    let target = Cluster::start();
+    let mut restore = repository.command(&["restore", "s3://bucket", "--master", &target.server.address()]);
+    restore.env("AWS_ENDPOINT_URL", endpoint);
+    catstore_harness::run_command(restore, b"").assert_exit(0);
+    assert_eq!(target.run(&["list"]).text().lines().count(), 3);
+}

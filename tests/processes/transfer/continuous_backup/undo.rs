@@ -171,6 +171,70 @@ fn wrong_ttls_are_undone_and_clients_notice_the_writes() {
 
 #[test]
 #[ignore = "make test-all"]
+fn deletion_of_missing_data_holds_however_and_whenever_it_is_sent() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    for_each(&mut redis, SESSIONS, "SET session:# 1");
+    for_each(&mut redis, 0..20_000, "HSET sessions # 1");
+    redis.pipeline(&["MSET a 1 b 1", "HSET hash a 1 b 1 kept 1", "SADD set a kept"]);
+    redis.pipeline(&[
+        "ZADD scores 1 a 2 kept 3 z",
+        "RPUSH list a",
+        "XADD stream 1 a 1",
+        "MSET user:a 1 users 1",
+    ]);
+    let from = moment();
+    redis.query("FLUSHDB").unwrap();
+    let to = moment();
+    redis.pipeline(&["GETEX a PXAT 1", "DELEX b IFEQ 1", "SMOVE set other a"]);
+    redis.pipeline(&["HEXPIRE hash 0 FIELDS 1 a", "HGETEX hash PXAT 1 FIELDS 1 b"]);
+    redis.pipeline(&["ZREMRANGEBYSCORE scores -inf (2", "ZREMRANGEBYLEX scores (kept +"]);
+    redis.pipeline(&["LREM list 0 a", "XDEL stream 1"]);
+    cluster.run(&["delete", "--prefix", "user:", "--yes"]).assert_exit(0);
+    repository.catch_up();
+
+    // Users log out all through the undo.
+    let is_done = AtomicBool::new(false);
+    let logged_out = std::thread::scope(|scope| {
+        let logouts = scope.spawn(|| {
+            let sessions = SESSIONS.take_while(|_| !is_done.load(Ordering::Relaxed));
+            let log_out = |number: &u64| {
+                let log_in = format!("SET session:{number} 2");
+                let commands = [log_in, format!("DEL session:{number}"), format!("HDEL sessions {number}")];
+                // Every other user has logged in again first.
+                redis.pipeline(&commands[(number % 2) as usize..]);
+                sleep_ms(5);
+            };
+            sessions.inspect(log_out).count() as u64
+        });
+        let _stop = StopOnDrop(&is_done);
+        cluster.run(&["undo", "--db", "0", "--from", &from, "--to", &to, "--yes"]).assert_exit(1);
+        is_done.store(true, Ordering::Relaxed);
+        logouts.join().unwrap()
+    });
+    let existing = for_each(&mut redis, SESSIONS, "EXISTS session:#");
+    assert!(
+        existing
+            .iter()
+            .zip(SESSIONS)
+            .all(|(exists, number)| { *exists == Value::Integer((number >= logged_out).into()) })
+    );
+    assert_eq!(redis.query("HLEN sessions").unwrap(), Value::Integer(20_000 - logged_out as i64));
+    let rest = redis.pipeline(&[
+        "EXISTS a b list stream",
+        "KEYS user*",
+        "HKEYS hash",
+        "SMEMBERS set",
+        "ZRANGE scores 0 -1",
+    ]);
+    assert_eq!(Value::Array(rest).text(), "0 users kept kept kept");
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn window_that_the_repository_does_not_cover_is_refused() {
     let cluster = Cluster::start();
     let server = &cluster.server;

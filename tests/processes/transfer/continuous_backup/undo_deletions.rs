@@ -51,6 +51,9 @@ impl Application {
     /// Runs `command`, and records the deletions that it causes if `is_in_period`.
     fn run(&mut self, command: &str, is_in_period: bool) {
         assert!(!matches!(self.redis.query(command).unwrap(), Value::Error(_)), "{command}");
+        if let (Some(key), false) = (command.strip_prefix("DEL "), is_in_period) {
+            self.deletions.entry(key.to_owned()).and_modify(|deletion| deletion.is_clear = false);
+        }
         let now = self.read();
         for key in now.keys().filter(|key| !self.contents.contains_key(*key)) {
             self.created.insert(key.clone());
@@ -199,7 +202,8 @@ fn repeating_a_killed_undo_revives_no_job_that_was_consumed() {
 
     // A worker takes the first job of each queue that has it.
     let consume = "if r('lindex', 'list' .. i, 0) == '1' then r('lpop', 'list' .. i) n = n + 1 end \
-                   n = n + r('zrem', 'trimmed' .. i, 1) + r('zrem', 'merged' .. i, 1)";
+                   for _, k in {'trimmed' .. i, 'merged' .. i} do \
+                   if r('zscore', k, 1) then n = n + r('zrem', k, 1) end end";
     let undo = ["undo", "--db", "0", "--from", &from, "--to", &to, "--merge", "--yes"];
     let mut killed = Background::start(repository.command(&[&undo[..], &["--master", &address]].concat()));
     killed.wait_for(&[": started", &from[..19]]);
@@ -280,4 +284,68 @@ fn history_lists_a_drop_and_shows_nothing_of_a_previous_owner() {
     cluster.run(&["get", "secret:2", "--db", "shop"]).assert_exit(0);
     // The number that `shop` had is still the blog's.
     assert_eq!(redis.query("KEYS *").unwrap().text(), "post:1");
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn what_the_application_has_removed_since_stays_removed() {
+    let cluster = Cluster::start();
+    let repository = Repository::directory(&cluster.env);
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    let fill = [
+        "MSET a 1 b 1 c 1 d 1 kept 1",
+        "SADD set root x y z kept",
+        "HSET hash root 1 x 1 kept 1",
+        "ZADD zset 9 root 1 x 2 y 3 z 8 kept",
+        "SADD one x",
+    ];
+    let partial = [
+        "DEL a b c d kept one",
+        "SREM set x y z kept",
+        "HDEL hash x kept",
+        "ZREM zset x y z kept",
+        "DEL kept",
+    ];
+    for (mistake, options) in [
+        (&partial[..], &[][..]),
+        (&["FLUSHDB"], &["--merge"]),
+        (&["FLUSHDB"], &["--only", "deleted", "--merge"]),
+    ] {
+        redis.pipeline(&fill);
+        let from = moment();
+        redis.pipeline(mistake);
+        let to = moment();
+        redis.pipeline(&[
+            "SADD set y z root",
+            "SREM set y",
+            "SMOVE set other z",
+            "SREM set x",
+            "HDEL hash x",
+            "SREM one x",
+        ]);
+        redis.pipeline(&[
+            "ZADD zset 2 y 3 z 9 root",
+            "ZPOPMIN zset",
+            "ZREMRANGEBYSCORE zset 3 3",
+            "ZREM zset x",
+        ]);
+        // Only the timer logs these.
+        redis.pipeline(&["DEL a", "GETDEL b", "EXPIRE c -1"]);
+        cluster.server.request("DELETE", "/kv/d", &[], None).assert_status(404);
+        repository.catch_up();
+
+        let output =
+            cluster.run(&[&["undo", "--from", &from, "--to", &to, "--yes"], options].concat()).assert_exit(1);
+        let reads = [
+            "EXISTS a b c d one",
+            "GET kept",
+            "SORT set ALPHA",
+            "HMGET hash x root kept",
+            "ZRANGE zset 0 -1",
+        ];
+        let found = redis.pipeline(&reads).iter().map(Value::text).collect::<Vec<_>>();
+        assert_eq!(found, ["0", "1", "kept root", " 1 1", "kept root"], "{}", output.text());
+    }
 }

@@ -57,16 +57,20 @@ fn undo_whole<T: Clone + PartialEq>(
     (result, false)
 }
 
-/// The keys that have existed at any time since the window, and those among them that were created or replaced.
+/// The keys that have existed or were deleted at any time since the window, and those among them that were
+/// created or replaced.
 #[derive(Default)]
 struct Since {
     seen: BTreeSet<String>,
     recreated: BTreeSet<String>,
+    /// The keys and the names of the elements that were to be removed.
+    withdrawn: BTreeSet<(String, String)>,
 }
 
-fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool, is_recreated: bool) -> (Option<Key>, bool) {
+fn undo_key(key: &str, keys: [Option<&Key>; 3], since: &Since) -> (Option<Key>, bool) {
+    let is_withdrawn = |name: &String| since.withdrawn.contains(&(key.to_owned(), name.clone()));
     if let [before, after, Some(now)] = keys
-        && is_recreated
+        && since.recreated.contains(key)
     {
         return (
             Some(now.clone()),
@@ -82,7 +86,11 @@ fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool, is_recreated: bool
         for name in before.value.elements.keys().chain(after.value.elements.keys()) {
             let elements = [before, after, now].map(|key| key.value.elements.get(name));
             let values = elements.map(|element| element.map(|element| &element.value));
-            let (element, is_conflict) = undo_whole(elements, values[2] == values[0], values[2] == values[1]);
+            let (element, is_conflict) = undo_whole(
+                elements,
+                values[2] == values[0],
+                values[2] == values[1] && (values[2].is_some() || !is_withdrawn(name)),
+            );
             has_conflict |= is_conflict;
             result.value.elements.remove(name);
             result.value.elements.extend(element.map(|element| (name.clone(), element)));
@@ -93,7 +101,16 @@ fn undo_key(keys: [Option<&Key>; 3], has_existed_since: bool, is_recreated: bool
         return ((!result.value.elements.is_empty()).then_some(result), has_conflict);
     }
     let [before, after, now] = keys.map(value_of);
-    undo_whole(keys, now == before, now == after && (now.is_some() || !has_existed_since))
+    let (mut result, is_conflict) =
+        undo_whole(keys, now == before, now == after && (now.is_some() || !since.seen.contains(key)));
+    if value_of(result.as_ref()) != now
+        && let Some(Key { value: Contents { elements, .. }, .. }) = &mut result
+        && elements.keys().any(is_withdrawn)
+    {
+        elements.retain(|name, _| !is_withdrawn(name));
+        return (if elements.is_empty() { keys[2].cloned() } else { result }, true);
+    }
+    (result, is_conflict)
 }
 
 /// Asserts that an undo has turned the last of three `states` into `actual`. Returns the keys that have conflicts.
@@ -102,8 +119,7 @@ fn check(states: [&Database; 3], since: &Since, actual: &Database) -> BTreeSet<S
     let mut conflicts = BTreeSet::new();
     for name in names {
         let keys = states.map(|state| state.get(name));
-        let (expected, is_conflict) =
-            undo_key(keys, since.seen.contains(name), since.recreated.contains(name));
+        let (expected, is_conflict) = undo_key(name, keys, since);
         if expected.as_ref() != actual.get(name) {
             let [before, after, now, expected, actual] =
                 [keys[0], keys[1], keys[2], expected.as_ref(), actual.get(name)]
@@ -256,7 +272,12 @@ impl Application {
                 _ => format!("ZADD {key} {value}.5 {name}"),
             };
             let existed = keys.each_ref().map(|key| self.run(&format!("EXISTS {key}")) == ["1"]);
-            self.redis.pipeline(&commands.split(';').collect::<Vec<_>>());
+            let replies = self.redis.pipeline(&commands.split(';').collect::<Vec<_>>());
+            if matches!((&commands[..4], &replies[0]), ("HDEL" | "SREM" | "ZREM", Value::Integer(_))) {
+                since.withdrawn.insert((key.clone(), name.to_string()));
+            } else if commands.starts_with("DEL") || commands.contains(";DEL") {
+                since.seen.insert(key.clone());
+            }
             if existed[0] && commands.contains("MOVE") {
                 since.recreated.insert(key.clone());
             } else if existed[0]

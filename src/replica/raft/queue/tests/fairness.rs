@@ -187,7 +187,8 @@ proptest! {
         let applications = [busy.clone(), vec![MODEST; modest]].concat();
         let leader = Leader::run(&applications);
         prop_assert!(leader.rejected.is_empty(), "{:?}", leader.rejected[0]);
-        let equal_share_us = DURATION_US / applications.len() as u64;
+        // The run may end with a transaction of a second, which the others have not yet made up for.
+        let equal_share_us = (DURATION_US - 1_000_000) / applications.len() as u64;
         for service in &leader.services[..busy.len()] {
             prop_assert!(service.time_us >= equal_share_us / 2, "{:?}", leader.services);
         }

@@ -37,7 +37,7 @@ impl Bucket {
         if bucket.is_empty() || !is_name(bucket) {
             return Err("the name of the bucket is invalid".to_owned());
         }
-        let variables = variables::load(bucket);
+        let variables = variables::load(bucket)?;
         let mut builder = AmazonS3Builder::new();
         for (name, value) in &variables {
             check_setting(name, value)?;
@@ -100,17 +100,33 @@ impl Bucket {
         let prefix =
             if self.prefix.as_ref().is_empty() { String::new() } else { format!("{}/", self.prefix) };
         let mut options = PaginatedListOptions::default();
+        let mut last: Option<String> = None;
         loop {
             let list = async || Ok(self.full.list_paginated(Some(&prefix), options.clone()).await?);
-            let page = self.patience.request("list", list).await;
-            let page = page.map_err(|failure| self.patience.error("list", &failure))?;
+            let page = match self.patience.request("list", list).await {
+                // A directory bucket cannot start after a name.
+                Err(Failure { cause: Cause::Rejected, reason })
+                    if options.offset.is_some() && reason.starts_with("NotImplemented") =>
+                {
+                    return Ok(());
+                }
+                page => page.map_err(|failure| self.patience.error("list", &failure))?,
+            };
             for object in &page.result.objects {
-                if let Some(path) = object.location.as_ref().strip_prefix(&prefix) {
+                let name = object.location.as_ref();
+                if let Some(path) = name.strip_prefix(&prefix)
+                    && Some(name) > options.offset.as_deref()
+                {
                     visit(Listed { path, ..Listed::from(object) });
                 }
+                if Some(name) > last.as_deref() {
+                    last = Some(name.to_owned());
+                }
             }
+            // A gateway may cut a listing short without a token, and `object_store` does not pass `IsTruncated` on.
+            // So the listing ends only when nothing follows its last name.
             options.page_token = page.page_token.filter(|token| !token.is_empty());
-            if options.page_token.is_none() {
+            if options.page_token.is_none() && std::mem::replace(&mut options.offset, last.clone()) == last {
                 return Ok(());
             }
         }

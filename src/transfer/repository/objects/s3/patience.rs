@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// For how long a request is repeated.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// The patience with a server that has never answered, because its address is probably wrong.
+/// The patience with a server on which no request has succeeded, because its address is probably wrong.
 const FIRST_CONTACT_PATIENCE: Duration = Duration::from_secs(30);
 const LONGEST_DELAY: Duration = Duration::from_secs(3);
 /// The time for an attempt. It doubles whenever it runs out, so that a slow link gets there in the end.
@@ -70,6 +70,7 @@ impl From<object_store::Error> for Failure {
             (_, Some("NoSuchBucket" | "NotImplemented")) => Cause::Rejected,
             (_, Some("InvalidObjectState")) => Cause::Archived,
             (Some(404), _) => Cause::NoSuchObject,
+            // 501 means that the server lacks a feature.
             (Some(408 | 429 | 500 | 502..), _) => Cause::Busy,
             (None, _) if is_transport => Cause::Unreachable,
             _ => Cause::Rejected,

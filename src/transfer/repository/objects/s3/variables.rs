@@ -18,17 +18,20 @@ const SETS: [&[&str]; 3] = [
     &["AWS_REGION", "AWS_DEFAULT_REGION"],
 ];
 
-/// Returns the variables that apply to `bucket`.
-pub(super) fn load(bucket: &str) -> Variables {
+/// Returns the variables that apply to `bucket`, or what is wrong with their file.
+pub(super) fn load(bucket: &str) -> Result<Variables, String> {
     let mut own = Variables::new();
     for (name, value) in std::env::vars_os() {
         if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) {
             own.insert(name.to_owned(), value.to_string_lossy().into_owned());
         }
     }
-    let Some(path) = settings::find(BACKUP_FILE) else { return own };
+    let Some(path) = settings::find(BACKUP_FILE) else { return Ok(own) };
     match settings::read(&path) {
-        Ok(installed) => merge(own, installed, bucket),
+        Ok(installed) => Ok(merge(own, installed, bucket)),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            Err(format!("{}: {error}", path.display()))
+        }
         Err(error) => {
             // The service may not read the file, but gets its variables from systemd.
             if own.is_empty() && std::env::var_os(REPOSITORY).is_none() {
@@ -37,7 +40,7 @@ pub(super) fn load(bucket: &str) -> Variables {
                     path.display()
                 );
             }
-            own
+            Ok(own)
         }
     }
 }

@@ -93,6 +93,7 @@ impl KeyRows {
                         }
                     }
                     Mutation::LinkValue { source, .. } => lacks_source |= self.excludes(source),
+                    // The first is a string in one piece, and the second a page of a tree. Neither has an ID.
                     Mutation::PutValue { .. } | Mutation::Patch(_) | Mutation::Delete => {}
                 }
             }
@@ -128,6 +129,7 @@ fn references(row: &[u8], value: &[u8]) -> Result<Vec<OwnedRange>> {
     let (layout, _) = Layout::decode(&value[offset..]).ok_or_else(malformed)?;
     for table in layout.tables.iter() {
         let (from, guard) = keys::table_range(space_of(meta.value_type), slot, table.id, &[]);
+        // This includes the guard.
         ranges.push((from, [&guard[..], &[0]].concat()));
         ranges.push(keys::tails(slot, table.id));
     }

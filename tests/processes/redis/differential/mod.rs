@@ -1,6 +1,9 @@
 //! Sends the same random commands, transactions and pipelines to catstore and to a current Redis, and compares
 //! the replies and the resulting data. `CATSTORE_DIFFERENTIAL_STEPS` sets the length of a run.
 
+mod replies;
+mod script_values;
+
 use catstore_harness::random_commands::{
     BEGIN_COMMANDS, BITMAP_KEYS, CONTROL_COMMANDS, Command, DATABASES, FAMILIES, FLUSH_COMMANDS, HASH_KEYS,
     KEYS, KEYSPACE_COMMANDS, LARGE_COMMANDS, LIST_KEYS, SET_KEYS, SORTED_SET_KEYS, STREAM_KEYS,

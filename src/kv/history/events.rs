@@ -5,7 +5,9 @@ use super::items;
 use crate::api::KeyType;
 use crate::encoding::codec::Blob;
 use crate::error::Result;
-use crate::kv::model::entry::{Change, EntryItem, Flush, Instruction, Mutation, Removal, UndoTag};
+use crate::kv::model::entry::{
+    Change, EntryItem, Flush, Instruction, Mutation, Removal, UndoTag, Withdrawal,
+};
 use crate::kv::model::{ControlState, Counters, is_staging_key};
 use crate::kv::types::export::key_type;
 use crate::store::keys;
@@ -90,6 +92,7 @@ pub enum Event<'a> {
         key: Blob,
         name: Blob,
     },
+    Withdrawn(Withdrawal),
     /// A client has changed the libraries of this database, or else those of the cluster.
     LibrariesChanged(Option<u8>),
     /// The group's control row, for [`generations`].
@@ -111,6 +114,8 @@ pub struct EventReader {
     /// The keys and the names of the elements that the transaction undoes, until its tag follows.
     elements: Vec<(Blob, Blob)>,
     is_partial: bool,
+    /// The group's version at the last commit.
+    pub version: u64,
 }
 
 impl EventReader {
@@ -122,7 +127,9 @@ impl EventReader {
     pub fn read(&mut self, payload: &[u8], visit: &mut dyn FnMut(Event<'_>) -> Result<()>) -> Result<()> {
         for item in items(payload)? {
             match item? {
-                EntryItem::Transaction => *self = EventReader::default(),
+                EntryItem::Transaction => {
+                    *self = EventReader { version: self.version, ..EventReader::default() }
+                }
                 EntryItem::Instruction(Instruction::UndoneElement { key, name }) => {
                     self.elements.push((key, name))
                 }
@@ -134,6 +141,9 @@ impl EventReader {
                     }
                 }
                 EntryItem::Instruction(Instruction::Flush(flush)) => visit(Event::Flush(*flush))?,
+                EntryItem::Instruction(Instruction::Withdrawn(withdrawal)) => {
+                    visit(Event::Withdrawn(*withdrawal))?
+                }
                 EntryItem::Instruction(Instruction::LibrariesChanged(owner)) => {
                     visit(Event::LibrariesChanged(owner))?
                 }
@@ -146,7 +156,9 @@ impl EventReader {
                     visit(Event::Control(value))?;
                 }
                 EntryItem::Write { row, mutation: Mutation::Put(value), .. } if row == keys::COUNTERS_ROW => {
-                    visit(Event::Commit(Counters::decode(value)?.wall_clock()))?;
+                    let counters = Counters::decode(value)?;
+                    self.version = counters.version;
+                    visit(Event::Commit(counters.wall_clock()))?;
                 }
                 EntryItem::Write { .. } | EntryItem::Instruction(_) => {}
             }

@@ -23,8 +23,8 @@ use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The rows of a base with `from <= row < to`.
-pub type BaseRange = (Vec<u8>, Vec<u8>);
+/// Some rows of a base, for readers that know nothing else of rows.
+pub type BaseRange = keys::OwnedRange;
 
 /// Returns the range of a whole base.
 pub fn all_rows() -> BaseRange {
@@ -98,7 +98,7 @@ pub fn summarize(payload: &[u8]) -> Result<EntrySummary> {
 fn is_change(item: &EntryItem<'_>) -> bool {
     match item {
         EntryItem::Write { row, .. } => {
-            // Sessions migrate too, but no backup restores them.
+            // The records of answered requests, whose slot is in their value, migrate too. No backup restores them.
             let is_data = |kind: &keys::RowKind| kind.migrates && kind.slot != keys::SlotSource::Value;
             *row == keys::SLOTS_ROW || keys::kind_of(row).is_none_or(is_data)
         }
@@ -317,6 +317,7 @@ impl Replay {
         let mut batch = WriteBatch::default();
         let mut is_complete = payload.is_empty();
         for item in items(payload)? {
+            // A flush needs no instruction: it takes effect through the floors in the control row.
             let EntryItem::Write { row, mutation, .. } = item? else { continue };
             is_complete |= row == keys::COUNTERS_ROW;
             if self.needs(row) {

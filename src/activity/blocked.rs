@@ -16,23 +16,23 @@ struct BlockedClient {
 
 /// The wait of a client that has been unblocked. It can still take an element until the leader has canceled it.
 #[derive(Clone)]
-pub(super) struct Wait(watch::Receiver<()>);
+pub struct Wait(watch::Receiver<()>);
 
 impl Wait {
-    pub(super) async fn ended(mut self) {
+    pub async fn ended(mut self) {
         let _ = self.0.changed().await;
     }
 }
 
 /// How `CLIENT UNBLOCK` ends a wait.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unblock {
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Unblock {
     Timeout,
     Error,
 }
 
 /// A guard that lists a client as blocked until the guard is dropped.
-pub(super) struct Registration {
+pub struct Registration {
     client: i64,
     /// Completes on `CLIENT UNBLOCK`.
     pub unblocked: oneshot::Receiver<Unblock>,
@@ -40,7 +40,7 @@ pub(super) struct Registration {
 }
 
 impl Registration {
-    pub(super) fn new(client: i64, caller: &Caller) -> Registration {
+    pub fn new(client: i64, caller: &Caller) -> Registration {
         let (interrupt, unblocked) = oneshot::channel();
         let (_waiting, wait) = watch::channel(());
         BLOCKED.lock().insert(client, BlockedClient { tenant: caller.tenant(), interrupt, wait: Wait(wait) });
@@ -55,16 +55,16 @@ impl Drop for Registration {
 }
 
 /// The number of blocked clients.
-pub(super) fn count() -> usize {
+pub fn count() -> usize {
     BLOCKED.lock().len()
 }
 
-pub(super) fn count_of(tenant: Tenant) -> usize {
+pub fn count_of(tenant: Tenant) -> usize {
     BLOCKED.lock().values().filter(|client| client.tenant == tenant).count()
 }
 
 /// Unblocks `client` if `caller` is an admin or uses the same token. Returns `None` if it was not unblocked.
-pub(super) fn unblock(caller: &Caller, client: i64, how: Unblock) -> Option<Wait> {
+pub fn unblock(caller: &Caller, client: i64, how: Unblock) -> Option<Wait> {
     let mut blocked = BLOCKED.lock();
     blocked.get(&client).filter(|entry| caller.role == Role::Admin || entry.tenant == caller.tenant())?;
     let BlockedClient { interrupt, wait, .. } = blocked.remove(&client)?;
