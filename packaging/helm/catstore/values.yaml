@@ -9,8 +9,8 @@ imagePullSecrets: []
 # This many pods of each group are not updated. While one runs the old release, an upgrade can be rolled back.
 updatePartition: 0
 
-# Each application gets a database, and a Secret RELEASE-NAME whose key `url` it takes as REDIS_URL. Removing an entry drops
-# nothing, and revokes no token.
+# Each application gets a database, and a Secret RELEASE-NAME whose key `url` it takes as REDIS_URL. Removing an entry revokes
+# its tokens, and deletes no key.
 databases: {}
 #  shop:
 #    maxSize: 10GiB

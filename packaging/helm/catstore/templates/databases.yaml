@@ -1,9 +1,9 @@
 {{- /*
 One pod applies the declared databases when it starts, and again when a file of tokens changes. It is ready once that has
-succeeded. A hook would not notice a new token in an existingSecret, and would deadlock with an application in the same release.
+succeeded. It also runs without any, to revoke the tokens of the last one. A hook would not notice a new token in an existingSecret,
+and would deadlock with an application in the same release.
 */}}
 {{- $databases := include "catstore.databases" . | fromJsonArray }}
-{{- if $databases }}
 {{- $component := list . "databases" }}
 apiVersion: apps/v1
 kind: Deployment
@@ -38,7 +38,7 @@ spec:
               }
               applied=
               while true; do
-                  tokens=$(sha256sum /etc/catstore/databases/*/tokens)
+                  tokens=$(sha256sum /dev/null{{ if $databases }} /etc/catstore/databases/*/tokens{{ end }})
                   if [ "$tokens" != "$applied" ]; then
                       has_failed=false
                       {{- range $database := $databases }}
@@ -48,6 +48,7 @@ spec:
                       apply {{ $database.name }}/{{ $number }}{{ include "catstore.limitOptions" ($limits | default dict) }}{{ $yes }}
                       {{- end }}
                       {{- end }}
+                      catstore database prune --yes{{ range $databases }} {{ .name }}{{ end }} || has_failed=true
                       if $has_failed; then applied=; rm -f /tmp/applied; else applied=$tokens; touch /tmp/applied; fi
                   fi
                   sleep 5
@@ -55,10 +56,12 @@ spec:
           env:
             - {name: CATSTORE_MASTER, value: {{ include "catstore.peers" . | quote }}}
             {{- include "catstore.adminEnv" . | nindent 12 }}
+          {{- if $databases }}
           readinessProbe:
             exec: {command: [test, -e, /tmp/applied]}
             periodSeconds: 5
             timeoutSeconds: 5
+          {{- end }}
           resources:
             requests: {cpu: 10m, memory: 16Mi}
             limits: {memory: 128Mi}
@@ -73,4 +76,3 @@ spec:
         - name: database-{{ $index }}
           secret: {secretName: {{ .secret }}, defaultMode: 288, items: [{key: tokens, path: tokens}]}
         {{- end }}
-{{- end }}
