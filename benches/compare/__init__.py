@@ -6,6 +6,7 @@
     servers.py       the configuration and lifecycle of each server
     cloud.py         three replicas in simulated zones, and writes at a fixed rate
     backups.py       how each server is backed up and restored
+    wide.py          the CPU time of the cases in wide.txt, whose commands wide_inputs.py draws
     driver.py        a closed-loop driver for Redis connections
     system.py        processes, cgroups and resource usage
     results.py       medians of the saved results

@@ -18,14 +18,14 @@ TIMEOUT_SECONDS = 1800
 
 
 class RestorableCatstore(Catstore):
-    """The backup is a repository that holds all keys in its base."""
+    """The backup is a repository that holds all keys in its base. It also imports the backup of Redis."""
 
     server_count = 1
 
     def __init__(self, directory, backup=None):
         super().__init__(directory, replicas=self.server_count)
         self.backup = backup
-        self.options = "--await-restore" if backup else ""
+        self.options = "--await-restore" if backup and backup.is_dir() else ""
 
     def start(self):
         peers = ",".join(map(str, self.ports))
@@ -34,7 +34,8 @@ class RestorableCatstore(Catstore):
             self.spawn([CATSTORE, "server", port, *options])
         self.wait_until("all servers are voters", lambda: self._voters() == self.server_count)
         if self.backup:
-            run(CATSTORE, "restore", self.backup, "--master", self.ports[0], timeout=TIMEOUT_SECONDS)
+            verb = "restore" if self.backup.is_dir() else "import"
+            run(CATSTORE, verb, self.backup, "--master", self.ports[0], timeout=TIMEOUT_SECONDS)
         self.wait_until("it is ready", lambda: self.get("absent") is None)
 
     def back_up(self, path):

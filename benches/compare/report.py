@@ -6,6 +6,7 @@ in docs/performance.md.
 
 import math
 import re
+import statistics
 import sys
 from pathlib import Path
 
@@ -25,6 +26,7 @@ CHAPTERS = {
     "A steady run": ["steady"],
     "Strings on one machine": ["strings", "connections", "replicas", "mixed"],
     "Collections and scripts": ["collections", "leaderboard", "bullmq"],
+    "Every command": ["wide"],
     "Data larger than memory": ["disk", "files"],
     "Memory and restart time": ["footprint"],
     "Restoring a backup": ["restore"],
@@ -122,8 +124,42 @@ def _throughput_table(results, chapter, others):
     return _table(["Requests/s", "catstore", "Ratio to Redis", "Redis", *others], rows)
 
 
-def _seconds_table(case):
-    return _table(["", *case.columns], [["Seconds", *(_value(case, server, "seconds") for server in case.columns)]])
+def _wide_cases(results):
+    """Returns the ratio of the CPU times with each case, worst first."""
+    ratios = [(case.ratio("Redis 8", "cpu_us"), case) for case in results.cases("wide")]
+    return sorted((item for item in ratios if item[0]), key=lambda item: -item[0])
+
+
+def _wide_summary(results):
+    ratios = [ratio for ratio, _ in _wide_cases(results)]
+    if not ratios:
+        return ""
+    seed = results.case("wide", "Seed").figure("seed", "seed").median
+    return (
+        f"With `SEED={seed}`, the median ratio of {len(ratios)} cases is **{statistics.median(ratios):.1f}**; "
+        f"{sum(ratio > 5 for ratio in ratios)} are above 5, and {sum(ratio > 20 for ratio in ratios)} above 20."
+    )
+
+
+def _wide_table(results):
+    rows = []
+    for is_common in True, False:
+        worst = {}
+        for ratio, case in _wide_cases(results):
+            if case.figure("catstore", "is_common").median == is_common:
+                setting, commands = case.title.split(": ", 1)
+                timed = re.sub(r"^\(.*?\) ", "", commands)
+                times = [_value(case, server, "cpu_us") for server in ("catstore", "Redis 8")]
+                worst.setdefault(timed.split()[0], [f"{setting}: `{timed}`", *times, f"**{number(ratio)}**"])
+        rows += list(worst.values())[:5]
+    return _table(["CPU time (µs)", "catstore", "Redis 8", "Ratio"], rows)
+
+
+def _seconds_table(results, section):
+    cases = results.cases(section)
+    servers = cases[0].columns if cases else []
+    rows = [[case.title, *(_value(case, server, "seconds") for server in servers)] for case in cases]
+    return _table(["Seconds", *servers], rows)
 
 
 def _disk_table(results):
@@ -243,11 +279,13 @@ def _placeholders(results):
         "steady_table": _steady_table(results),
         "string_table": _throughput_table(results, "Strings on one machine", ["Kvrocks", "etcd"]),
         "collection_table": _throughput_table(results, "Collections and scripts", ["Kvrocks"]),
+        "wide_summary": _wide_summary(results),
+        "wide_table": _wide_table(results),
         "disk_table": _disk_table(results),
         "file_table": _file_table(results),
         "footprint_table": _footprint_table(results),
-        "restore_table": _seconds_table(results.case("restore", "Restore time")),
-        "lost_disk_table": _seconds_table(results.case("lost_disk", "Replacing a disk")),
+        "restore_table": _seconds_table(results, "restore"),
+        "lost_disk_table": _seconds_table(results, "lost_disk"),
         "restart_at_scale": _restart_at_scale(results),
         "versions": _versions(results),
     }

@@ -22,6 +22,7 @@ from .backups import (
 from .cloud import BalancedCatstore, CloudCatstore, CloudEtcd, CloudRedis, ReadsAmongWrites, Writes
 from .servers import Catstore, Dataset, Etcd, Kvrocks, Redis, Redis8, Valkey
 from .system import KIB, MIB, Cgroup, Failure, Process, run
+from .wide import wide
 from .workloads import (
     BullMQ,
     ClusterClient,
@@ -278,28 +279,33 @@ def footprint(runner):
         runner.record(f"Memory with {large.keys:,} keys", "memory", _memory(server))
 
 
-def _restore(runner, kind, data):
-    backup = runner.directory / f"{kind.name} backup"
-    sample = [data.key(number) for number in (0, data.keys - 1, *random.choices(range(data.keys), k=1000))]
-    with runner.running(kind) as source:
-        source.load(data)
-        values = call(source.port, "MGET", *sample)
-        source.back_up(backup)
+def _restore(runner, kind, backup, expected):
     os.sync()
     started = time.monotonic()
     with runner.running(kind, backup=backup) as target:
         seconds = time.monotonic() - started
-        if not all(values) or call(target.port, "MGET", *sample) != values:
+        if not all(expected.values()) or call(target.port, "MGET", *expected) != list(expected.values()):
             raise Failure("the restored values differ from those that were loaded")
-    run("rm", "-r", backup)
     return {"seconds": seconds}
 
 
 def restore(runner):
-    """The time until new servers serve ten million keys from a backup."""
+    """The time until new servers serve ten million keys from their own backup, and from that of Redis."""
     data = Dataset(runner.settings.restore_keys, 100)
-    for kind in RestorableCatstore, RestorableGroup, RestorableRedis, RestorableKvrocks:
-        runner.rounds("Restore time", "restore", {kind.name: lambda: _restore(runner, kind, data)}, count=1)
+    sample = [data.key(number) for number in (0, data.keys - 1, *random.choices(range(data.keys), k=1000))]
+    catstores = RestorableCatstore, RestorableGroup
+    for kinds in catstores, [RestorableRedis], [RestorableKvrocks]:
+        backup = runner.directory / f"{kinds[0].name} backup"
+        with runner.running(kinds[0]) as source:
+            source.load(data)
+            expected = dict(zip(sample, call(source.port, "MGET", *sample)))
+            source.back_up(backup)
+        restores = {kind.name: functools.partial(_restore, runner, kind, backup, expected) for kind in kinds}
+        runner.rounds("Restore time", "restore", restores, count=1)
+        if RestorableRedis in kinds:
+            imports = {kind.name: functools.partial(_restore, runner, kind, backup, expected) for kind in catstores}
+            runner.rounds("Import time", "restore", imports, count=1)
+        run("rm", "-r", backup)
 
 
 def _replace_disk(runner, kind, data):
@@ -363,4 +369,5 @@ def groups(runner):
 
 COMPARISON = [cloud, cloud_reads, cloud_jobs, steady, restore, lost_disk]
 COMPARISON += [strings, connections, replicas, collections, leaderboard, bullmq, mixed, disk, files, footprint]
+COMPARISON += [wide]
 SCALE = [keys, groups]
