@@ -152,7 +152,8 @@ const STREAM_COMMANDS: &[&str] = &[
     "XACKDEL $stream $group ?KEEPREF|DELREF|ACKED IDS 1+$id|3+$id+$id+$id ?DELREF|ACKED",
     "XSETID $log $id ?ENTRIESADDED+9000|ENTRIESADDED+-1 ?MAXDELETEDID+$id",
     "XREAD ?COUNT+$index STREAMS $stream+$id|$stream+$|$stream+$last|$stream+$stream+$id+$id|$stream+>|$stream",
-    "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+0|ENTRIESREAD+-1|ENTRIESREAD+-2",
+    "XGROUP CREATE $log $group 0|0|$|$id ?MKSTREAM ?ENTRIESREAD+0|ENTRIESREAD+$index|ENTRIESREAD+9999",
+    "XGROUP SETID $log $group $id ENTRIESREAD -2|-1|2|9999",
     "XGROUP SETID+$stream+$group+$edge|DESTROY+$stream+$group|CREATECONSUMER+$stream+$group+$group|\
      DELCONSUMER+$stream+$group+$group",
     "XREADGROUP GROUP $group $group ?COUNT+$index ?NOACK STREAMS $stream+>|$log+$log+>+$id|$stream+0|$stream+$id",

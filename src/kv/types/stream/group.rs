@@ -405,10 +405,12 @@ pub(super) fn execute(
     if !stream.exists() && !matches!(action, GroupAction::Create { create_stream: true, .. }) {
         return Err(NO_STREAM.into());
     }
+    let added = stream.state.entries_added;
     let reply = match (action, Group::open(txn, &stream, name)?) {
         (GroupAction::Create { position, entries_read, .. }, _) => {
             let last_delivered = position.clone()?.unwrap_or(stream.state.last_id);
-            Group::create(txn, &mut stream, name, last_delivered, *entries_read).map(|()| Reply::Ok)?
+            let entries_read = entries_read.map(|count| count.min(added));
+            Group::create(txn, &mut stream, name, last_delivered, entries_read).map(|()| Reply::Ok)?
         }
         (GroupAction::Destroy, None) => return Ok(integer(0)),
         (_, None) => return Err(no_group(key, name)),
@@ -419,7 +421,7 @@ pub(super) fn execute(
         }
         (GroupAction::SetId { position, entries_read }, Some(mut group)) => {
             group.state.last_delivered = position.clone()?.unwrap_or(stream.state.last_id);
-            group.state.entries_read = *entries_read;
+            group.state.entries_read = entries_read.map(|count| count.min(added));
             group.save(txn, &mut stream)?;
             stream.tree.excuse_small_elements();
             Reply::Ok

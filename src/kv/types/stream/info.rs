@@ -134,7 +134,7 @@ fn progress(txn: &Txn<'_>, stream: &Stream<'_>, group: &Group) -> Result<Fields,
     Ok(vec![
         ("last-delivered-id", position.reply(txn)?),
         ("entries-read", group.state.entries_read.map_or(Reply::Nil, integer)),
-        // The lag is negative if a client has set `entries_read` too high.
+        // The lag is negative if `XSETID` has lowered the number of added entries.
         (
             "lag",
             read.map_or(Reply::Nil, |read| Reply::Integer(header.entries_added.wrapping_sub(read) as i64)),
