@@ -64,6 +64,7 @@ pub(super) struct PlainBlock {
 }
 
 /// Builds the reply to `EXEC` from the result of its transaction.
+#[derive(Default)]
 pub(super) struct ExecReplies {
     /// One element per queued command. `None` stands for the next reply of the transaction.
     known: Vec<Option<Reply>>,
@@ -368,9 +369,13 @@ impl TransactionState {
         let mut updated = session.clone();
         let transaction =
             Transaction { preconditions: preconditions_of(self.watched), ..Transaction::default() };
-        let executed = execute_queued(&mut updated, commands, transaction).await;
-        let (replies, result) = executed.map_err(|error| exec_error(&error))?;
-        let reply = replies.finish(result)?;
+        let mut order = None;
+        let executed = execute_queued(&mut updated, commands, transaction, &mut order).await;
+        let (replies, result) = executed.unwrap_or_else(|error| (ExecReplies::default(), Err(error)));
+        let reply = replies.finish(match order {
+            Some(order) => admit_partial_effect(result, order),
+            None => result,
+        })?;
         if reply != Reply::NilArray {
             *session = updated;
         }
@@ -378,11 +383,34 @@ impl TransactionState {
     }
 }
 
+/// Returns the name of a command that acts on the servers or on other clients, which no transaction can take back.
+fn order_to_servers(spec: &Spec, arguments: &[Bytes]) -> Option<&'static str> {
+    const ORDERS: [&str; 6] =
+        ["CONFIG SET", "CLIENT KILL", "CLIENT PAUSE", "CLIENT UNPAUSE", "CLIENT UNBLOCK", "SCRIPT FLUSH"];
+    let (true, [_, subcommand, ..]) = (spec.has_subcommands, arguments) else { return None };
+    let name = [spec.name.as_bytes(), b" ", subcommand].concat();
+    ORDERS.into_iter().find(|order| order.as_bytes().eq_ignore_ascii_case(&name))
+}
+
+/// Replaces a `result` that would claim that nothing has happened, although `order` was carried out.
+fn admit_partial_effect(result: Result<Outcome>, order: &str) -> Result<Outcome> {
+    let cause = match result {
+        Ok(Outcome::Executed(_)) => return result,
+        Ok(Outcome::PreconditionFailed { .. }) => {
+            Error::new(ErrorCode::Conflict, "a watched key has changed")
+        }
+        Err(error) => error,
+    };
+    Err(Error::partially_applied(&format!("{order} took effect before the transaction failed"), &cause))
+}
+
 /// Answers the `queued` commands that this node handles itself, adds the others to `transaction`, and executes it.
+/// Sets `order` once it has carried out an [`order_to_servers`].
 async fn execute_queued(
     session: &mut Session,
     queued: Vec<(&'static Spec, Arguments)>,
     mut transaction: Transaction,
+    order: &mut Option<&'static str>,
 ) -> Result<(ExecReplies, Result<Outcome>)> {
     let is_keyspace = |spec: &Spec| matches!(spec.handler, Handler::Keyspace(_));
     let is_data = |spec: &Spec| matches!(spec.handler, Handler::Data(_) | Handler::Libraries);
@@ -392,7 +420,7 @@ async fn execute_queued(
     if queued.iter().any(|(spec, _)| is_keyspace(spec) || spec.has_subcommands && !is_data(spec))
         && let failed @ Outcome::PreconditionFailed { .. } = submit(session, transaction.clone()).await?
     {
-        return Ok((ExecReplies { known: Vec::new() }, Ok(failed)));
+        return Ok((ExecReplies::default(), Ok(failed)));
     }
     let accesses = queued.iter().filter(|(spec, _)| is_keyspace(spec) || is_data(spec)).count();
     let is_shared = accesses > 1 || !transaction.preconditions.is_empty();
@@ -456,7 +484,11 @@ async fn execute_queued(
                 None
             }
             _ => {
-                Some(commands::execute_locally(session, spec, &arguments).await.unwrap_or_else(Reply::Error))
+                let reply = commands::execute_locally(session, spec, &arguments).await;
+                if reply.is_ok() {
+                    *order = order.or(order_to_servers(spec, &arguments));
+                }
+                Some(reply.unwrap_or_else(Reply::Error))
             }
         };
 

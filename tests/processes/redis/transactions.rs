@@ -153,6 +153,23 @@ fn multi_across_groups_is_rejected_only_in_database_0() {
 }
 
 #[test]
+fn aborted_transaction_says_which_order_to_the_server_it_has_carried_out() {
+    let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    redis.query(&format!("CLIENT SETNAME {}", "n".repeat(1000))).unwrap();
+    for (order, expected) in [
+        ("CONFIG GET slowlog-max-len", "EXECABORT"),
+        ("CONFIG SET slowlog-max-len x", "EXECABORT"),
+        ("config set slowlog-max-len 7", "partially applied: CONFIG SET"),
+        ("CLIENT KILL ID 999999", "partially applied: CLIENT KILL"),
+    ] {
+        let commands = [vec![order, "SET k v"], vec!["CLIENT GETNAME"; 18_000]].concat();
+        redis.transaction(&commands).assert_error(expected);
+    }
+    assert_eq!(redis.query("GET k").unwrap(), Value::Nil);
+}
+
+#[test]
 fn aborted_transaction_does_not_flush_the_database() {
     let cluster = Cluster::start_with(&["--max-transaction-size", "16MiB"]);
     let mut redis = Redis::connect(cluster.server.port).unwrap();
