@@ -3,13 +3,12 @@
 //! Keys are in their stored form, and may belong to any groups. Times are Unix milliseconds on the cluster's
 //! clock. Results are in the order of the inputs.
 
-use super::loader::{self, ELEMENT_WEIGHT, Incoming, LOAD_WEIGHT, Loader, Omission};
+use super::loader::{self, ELEMENT_WEIGHT, Incoming, LOAD_WEIGHT, Loader, Omission, expire};
 use super::requests::{self, encode, malformed_reply};
 use crate::api::slots::slot;
 use crate::api::{Item, KeyType};
 use crate::client::Client;
 use crate::error::{ErrorCode, Result};
-use crate::kv::Expiry;
 use crate::kv::UndoTag;
 use crate::kv::dump::KeyInfo;
 use crate::kv::dump::load::LoadStep;
@@ -236,13 +235,13 @@ impl<'a> Writer<'a> {
                 }
                 is_staged = value.is_staged();
                 weight += value.weight();
-                load.extend(value.take_last_load(expires_at_ms.map(expiry)));
+                load.extend(value.take_last_load(expires_at_ms));
             }
             // A value that is replaced by nothing is deleted.
             Action::Delete => encode(&LoadStep::Replace(key.clone().into(), KeyType::default()), &mut load),
             Action::Expire(deadline) => {
                 encode(&select(KeyType::default()), &mut load);
-                encode(&LoadStep::Expire(deadline.map(expiry)), &mut load);
+                encode(&expire(deadline), &mut load);
             }
             Action::PutElements(key_type, items) => {
                 let bytes: usize = items.iter().map(Item::size).sum();
@@ -290,8 +289,4 @@ impl<'a> Writer<'a> {
         }
         Ok(())
     }
-}
-
-fn expiry(expires_at_ms: u64) -> Expiry {
-    Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX))
 }

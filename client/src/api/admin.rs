@@ -155,6 +155,8 @@ pub struct BackupView {
     pub slots: SlotSet,
     /// The group's clock in milliseconds. Keys that had expired by this time are excluded.
     pub clock: u64,
+    /// How far the leader's wall clock is ahead of that. Nodes of version 21 do not say.
+    pub wall_offset: Option<i64>,
     /// The approximate size of all keys and values, in bytes.
     pub bytes: u64,
     /// The databases that have data in the snapshot.

@@ -113,6 +113,7 @@ pub fn begin(
         id,
         slots,
         clock: replica.clock(),
+        wall_offset: Some(published.counters.wall_offset),
         bytes,
         databases: published.databases.iter().map(|(number, _)| number).collect(),
         is_used_whole: !published.control.whole_uses.is_empty(),

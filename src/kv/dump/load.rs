@@ -189,10 +189,9 @@ impl Builder {
                 self.push(KeyCommand::Rename { from, to, replace: true });
             }
             (LoadStep::Expire(Some(expiry)), Some((key, _))) => {
-                match (self.transaction.commands.last_mut(), expiry) {
-                    // This saves writing the record twice. Any other time may have passed, and must then
-                    // delete the key.
-                    (Some(Command::String(StringCommand::Set(set))), Expiry::In(1..)) if set.key == key => {
+                match self.transaction.commands.last_mut() {
+                    // This saves writing the record twice.
+                    Some(Command::String(StringCommand::Set(set))) if set.key == key => {
                         set.ttl = Ttl::Until(expiry);
                     }
                     _ => self.push(KeyCommand::Expire { key, expiry, flags: ExpireFlags::default() }),

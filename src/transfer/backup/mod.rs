@@ -52,7 +52,7 @@ pub trait Format {
     fn checkpoint(&self) -> Self::Checkpoint;
     /// Continues from `checkpoint`. The output has been cut back to the same point.
     fn roll_back(&mut self, checkpoint: Self::Checkpoint);
-    /// Writes the next fragment of a value. `expires_at_ms` is on this machine's clock.
+    /// Writes the next fragment of a value. `expires_at_ms` is on the cluster's wall clock.
     fn write(
         &mut self,
         out: &mut dyn Write,

@@ -95,7 +95,7 @@ pub(super) fn read_group(
     mut write: impl FnMut(ExportedFragment, Option<u64>) -> Result<()>,
 ) -> Result<SlotSet> {
     let slots = slots_to_read(snapshot, missing)?;
-    let now = wall_clock_ms();
+    let wall_offset = snapshot.wall_offset.unwrap_or_else(|| wall_clock_ms() as i64 - snapshot.clock as i64);
     let mut check = ValueCheck::default();
     for &database in snapshot.databases.iter().filter(|number| slots.overlaps(&database_slots(**number))) {
         let mut next = Some(ExportPosition::start(database, prefix));
@@ -105,7 +105,7 @@ pub(super) fn read_group(
                 let is_live = fragment.expires.is_none_or(|at| at > snapshot.clock);
                 if is_live && slots.contains(slot(&fragment.info.key)) {
                     check.add(&fragment)?;
-                    let expires_at_ms = fragment.expires.map(|at| now.saturating_add(at - snapshot.clock));
+                    let expires_at_ms = fragment.expires.map(|at| at.saturating_add_signed(wall_offset));
                     write(fragment, expires_at_ms)?;
                 }
             }

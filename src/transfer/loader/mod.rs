@@ -51,8 +51,6 @@ const STAGING_TTL: Duration = Duration::from_secs(15 * 60);
 const _: () = assert!(STAGING_TTL.as_millis() > 2 * MAX_TIMEOUT.as_millis() + SPACE_TIMEOUT.as_millis());
 /// A staging key starts with this much of its key. The search for one in the same slot hashes thousands of candidates.
 const MAX_STAGING_STEM_LEN: usize = 256;
-/// A later expiry is sent as a time instead of a TTL, which could overflow when the node adds the current time.
-const MAX_TTL_MS: i64 = i64::MAX / 2;
 
 /// Why a key is left as it was.
 pub(super) enum Omission {
@@ -127,15 +125,15 @@ impl Incoming {
     }
 
     /// Returns the load that replaces the key, once the value is [complete](Loader::complete).
-    pub(super) fn take_last_load(&mut self, expiry: Option<Expiry>) -> Vec<u8> {
+    pub(super) fn take_last_load(&mut self, expires_at_ms: Option<u64>) -> Vec<u8> {
         let key = self.info.key.clone();
         let staging = self.staging.clone();
         let mut load = self.take_load(staging.as_ref().unwrap_or(&key));
         if staging.is_some() {
             encode(&LoadStep::RenameTo(key.into()), &mut load);
         }
-        if staging.is_some() || expiry.is_some() {
-            encode(&LoadStep::Expire(expiry), &mut load);
+        if staging.is_some() || expires_at_ms.is_some() {
+            encode(&expire(expires_at_ms), &mut load);
         }
         if let Some(field) = self.placeholder.take() {
             encode(&LoadStep::RemoveElement(field.into()), &mut load);
@@ -157,7 +155,7 @@ impl Incoming {
     }
 }
 
-/// Writes keys to a cluster. Expiry times are on this machine's clock.
+/// Writes keys to a cluster.
 ///
 /// The methods fail only if loading cannot continue. Problems with individual keys are collected in
 /// [`Loader::rejections`].
@@ -283,7 +281,7 @@ impl<'a> Loader<'a> {
                 self.flush()?;
             }
             let sender = self.sender()?;
-            let mut load = value.take_last_load(expires_at_ms.map(|at| sender.expiry(at)));
+            let mut load = value.take_last_load(expires_at_ms);
             sender.guard(&key, &mut load);
             omitted = omission(sender.send(&key, &load))?;
         }
@@ -437,7 +435,6 @@ impl<'a> Loader<'a> {
         Ok(Sender {
             client: self.client.database(self.client.database_number())?,
             first_steps,
-            is_under_lock: !self.claim.is_empty(),
             if_absent: self.if_absent,
             has_kept_keys: self.existing > 0,
         })
@@ -456,7 +453,6 @@ struct Sender {
     client: Client,
     /// The encoded claim and fence.
     first_steps: Vec<u8>,
-    is_under_lock: bool,
     if_absent: bool,
     /// Whether an earlier key was found to exist.
     has_kept_keys: bool,
@@ -474,15 +470,11 @@ impl Sender {
         let load = if self.first_steps.is_empty() { load } else { &[&self.first_steps, load].concat() };
         await_space(|| self.client.load_patiently(key, load))
     }
+}
 
-    /// Prefers a TTL, which does not depend on the cluster's clock agreeing with this one. The commands that
-    /// follow under a lock have absolute times, and may need a key that has expired.
-    fn expiry(&self, expires_at_ms: u64) -> Expiry {
-        match i64::try_from(expires_at_ms.saturating_sub(wall_clock_ms()).max(1)) {
-            Ok(ttl @ ..=MAX_TTL_MS) if !self.is_under_lock => Expiry::In(ttl),
-            _ => Expiry::At(expires_at_ms.try_into().unwrap_or(i64::MAX)),
-        }
-    }
+/// Returns the step that ends a key at a time, or never. A TTL would grow by every delay of its load.
+pub(super) fn expire(expires_at_ms: Option<u64>) -> LoadStep {
+    LoadStep::Expire(expires_at_ms.map(|at| Expiry::At(at.try_into().unwrap_or(i64::MAX))))
 }
 
 /// Returns the stored form of a key from Redis, or why it cannot be stored.

@@ -5,10 +5,9 @@
 //! that it touches. It is then divided into *stripes*, whose loads are sent concurrently. The values of one
 //! key are in one stripe, and keep their order.
 
-use super::{ELEMENT_WEIGHT, LOAD_WEIGHT, Omission, Rejection, Sender, omission};
+use super::{ELEMENT_WEIGHT, LOAD_WEIGHT, Omission, Rejection, Sender, expire, omission};
 use crate::api::slots::slot;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::dump::load::LoadStep;
 use crate::system::scale_to_memory;
 use crate::transfer::requests::{encode, probe};
 use std::ops::Range;
@@ -241,8 +240,8 @@ impl StripeWriter<'_> {
         for small in keys {
             self.sender.guard(self.window.key(small), &mut load);
             load.extend_from_slice(&self.window.bytes[small.load.clone()]);
-            if let Some(at) = small.expires_at_ms {
-                encode(&LoadStep::Expire(Some(self.sender.expiry(at))), &mut load);
+            if small.expires_at_ms.is_some() {
+                encode(&expire(small.expires_at_ms), &mut load);
             }
         }
         self.sender.send(self.window.key(first), &load)

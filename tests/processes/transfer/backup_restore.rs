@@ -2,6 +2,7 @@
 //! restore completely, and corrupt or truncated archives are rejected.
 
 use catstore_harness::collections::{assert_same_keys, create_samples};
+use catstore_harness::fake_clock::FakeClock;
 use catstore_harness::node_process::kv;
 use catstore_harness::redis_client::{Redis, Value};
 use catstore_harness::workload::keys_with_prefix;
@@ -279,6 +280,31 @@ fn keys_with_extreme_expiry_times_and_counters_are_restored() {
     }
     assert_eq!(cluster.server.get("/kv/copy/typed").header("content-type"), Some("text/css"));
     assert_eq!(redis.query("DBSIZE").unwrap(), Value::Integer(14));
+}
+
+#[test]
+#[ignore = "make test-all"]
+fn restored_keys_expire_at_their_time_whatever_the_clock_of_the_command_says() {
+    let cluster = Cluster::start();
+    let Some(_) = FakeClock::new(&cluster.env) else { return };
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    redis.pipeline(&["SET string x", "HSET hash f v", "SETBIT blocks 20000000 1"]);
+    let keys = ["string", "hash", "blocks"];
+    redis.pipeline(&keys.map(|key| format!("EXPIRE {key} 7200")));
+    let run_an_hour_behind = |arguments: &[&str], input: &[u8]| {
+        let mut command = cluster.env.command("faketime");
+        command.args(["-m", "--exclude-monotonic", "-f", "-1h", binary()]).args(arguments);
+        command.env("CATSTORE_MASTER", cluster.server.port.to_string());
+        run_command(command, input).assert_exit(0).stdout
+    };
+    let archive = cluster.run(&["backup"]).assert_exit(0).stdout;
+    run_an_hour_behind(&["restore", "--into", "late/"], &archive);
+    let archive = run_an_hour_behind(&["backup"], &[]);
+    cluster.env.run_with_input(&cluster.server, &["restore", "--into", "early/"], &archive).assert_exit(0);
+    for key in keys.iter().flat_map(|key| [format!("late/{key}"), format!("early/{key}")]) {
+        let ttl = redis.query(&format!("TTL {key}")).unwrap();
+        assert!(matches!(ttl, Value::Integer(7000..=7200)), "{key}: {ttl:?}");
+    }
 }
 
 #[test]
