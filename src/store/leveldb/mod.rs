@@ -561,8 +561,15 @@ impl State for LevelDbState {
     fn flush(&self) -> Result<()> {
         self.check_latch()?;
         // All earlier writes are either in tables or in the memtable that belongs to the newest log.
-        let logs = files_with(&self.dir, &["log"]);
-        let log = logs.map_err(|cause| fs_util::io_error("read", &self.dir, cause))?.pop();
+        // Without file descriptors, this waits. LevelDB would give up for good if it could not create the table.
+        let started = Instant::now();
+        let log = loop {
+            match files_with(&self.dir, &["log"]) {
+                Ok(mut logs) => break logs.pop(),
+                Err(cause) if wait_before_retry(&cause.to_string(), started) => {}
+                Err(cause) => return Err(fs_util::io_error("read", &self.dir, cause)),
+            }
+        };
         let mut backoff = Backoff::up_to(MAX_BACKOFF).within(FLUSH_TIMEOUT);
         loop {
             // Compacting an empty range writes the memtable to a synced table and records it in a synced
