@@ -29,7 +29,7 @@ const MIN_CHURN_BYTES: u64 = 1 << 20;
 /// The volume of applied changes, in bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Churn {
-    logged: u64,
+    pub logged: u64,
     written: u64,
     deleted: u64,
 }

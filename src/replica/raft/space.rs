@@ -98,12 +98,16 @@ impl DiskAdmission {
         self.free.map_or(u64::MAX, |free| free.bytes.saturating_sub(self.required(false)))
     }
 
-    /// Whether writes must wait for the history to be released, or for GC. The space of the history cannot simply be
-    /// counted as free, because it may still contain live values and the log must never run out of disk space.
+    /// Whether writes must wait for the history to be released, for GC, or for the next measurement. The space of the
+    /// history cannot simply be counted as free, because it may still contain live values and the log must never run
+    /// out of disk space.
     pub fn must_wait(&self, grows: bool) -> bool {
         let needed = WRITE_AMPLIFICATION * self.admitted + self.required(false);
         let is_exhausted = self.free.is_some_and(|free| free.bytes < needed);
-        (self.awaits_history && self.is_short(grows)) || (self.awaits_gc && is_exhausted)
+        // What was admitted is counted generously, and only a measurement shows that the disk is full.
+        let estimate = self.reserve..self.reserve.saturating_add(WRITE_AMPLIFICATION * self.admitted);
+        let seems_full = grows && self.free.is_some_and(|free| estimate.contains(&free.bytes));
+        (self.awaits_history && self.is_short(grows)) || (self.awaits_gc && is_exhausted) || seems_full
     }
 
     /// Returns whether the disk has no room for a write that `grows` the data, or for any other write, even
@@ -229,7 +233,9 @@ mod tests {
         const RESERVE: u64 = 64 << 20;
         let free = FreeSpace { bytes: RESERVE + (20 << 20), inodes: 100 };
         let mut space = DiskAdmission::new(Some(free), RESERVE);
+        assert!(!space.must_wait(true));
         assert!(space.admit(8 << 20, true).is_ok());
+        assert!(space.must_wait(true) && !space.must_wait(false), "the next measurement may find room");
         assert_eq!(space.admit(1, true).unwrap_err().code(), ErrorCode::DiskFull);
         assert!(space.admit(1, false).is_ok(), "a delete may use the reserve");
         let mut space = DiskAdmission::new(Some(FreeSpace { inodes: 20, ..free }), RESERVE);

@@ -137,3 +137,20 @@ fn replica_at_rest_returns_to_the_documented_bound() {
     let bound = (2 * KEYS + 128) * MIB;
     wait_until("the directory is within the bound", || (size(&cluster.server, "") <= bound).then_some(()));
 }
+
+#[test]
+#[ignore = "make test-all"]
+fn overwrites_that_outrun_garbage_collection_wait_for_it() {
+    for size in ["size=280m", "size=340m", "size=400m"] {
+        let env = TestEnv::new();
+        let Some(_disk) = Tmpfs::mount(env.path("disk"), size) else { return };
+        let spec = env.node_spec("server", free_port(), &["--reserve", "140MiB"]);
+        let server = spec.data(&env.path("disk/data")).spawn();
+        let mut client = Redis::connect(server.port).unwrap();
+        let burst = encode_command(&[&b"SET"[..], b"key", &Rng::new(1).bytes(900 << 10)]).repeat(8);
+        for _ in 0..60 {
+            client.send(&burst).unwrap();
+            (0..8).for_each(|_| assert_eq!(client.read().unwrap(), Value::ok(), "{size}"));
+        }
+    }
+}

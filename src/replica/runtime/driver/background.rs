@@ -6,7 +6,7 @@ use crate::clock::Instant;
 use crate::cluster::membership::index_of;
 use crate::error::{Error, ErrorCode, Result};
 use crate::replica::machine::StateMachine;
-use crate::replica::raft::churn::{Monitor, Pressure, Sample, Tolerance};
+use crate::replica::raft::churn::{Churn, Monitor, Pressure, Sample, Tolerance};
 use crate::replica::raft::envelope;
 use crate::replica::raft::outputs::{DigestTask, FlushTask};
 use crate::replica::raft::snapshot::Fetch;
@@ -55,6 +55,8 @@ fn has_space_for_gc_and_compaction(free: Option<u64>) -> bool {
 #[derive(Default)]
 pub(super) struct Reclaimer {
     monitor: Monitor,
+    /// The changes that the monitor has yet to see.
+    pub churn: Churn,
     /// Value-log GC. A pass reports whether it freed space.
     values: Task<bool>,
     /// The conditions under which the last pass of value-log GC began.
@@ -271,7 +273,7 @@ where
     /// Starts any space reclamation that is due for the log, the value log or the index. Called once a
     /// second.
     pub(super) fn reclaim(&mut self, free: Option<u64>, log_bytes: u64, is_disk_exhausted: bool) {
-        let churn = self.member.take_churn();
+        let churn = std::mem::take(&mut self.reclaimer.churn);
         let data_bytes = self.member.machine().size_of_state();
         let monitor = &mut self.reclaimer.monitor;
         monitor.observe(Sample { churn, free, reserve: self.environment.reserve, log_bytes, data_bytes });

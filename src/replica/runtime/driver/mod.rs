@@ -534,6 +534,9 @@ where
         if was_suspect && !self.member.is_suspect() {
             (self.environment.clear_suspect)()?;
         }
+        let churn = self.member.take_churn();
+        self.reclaimer.churn.add(churn);
+        self.release.logged_bytes += churn.logged;
         let free = (self.environment.free_space)();
         let mut space = DiskAdmission::new(free, self.environment.reserve);
         let is_disk_exhausted = space.admit(0, false).is_err();

@@ -4,7 +4,8 @@
 //! Here, *history* includes the entries that are kept for the [claims](crate::replica::raft::claims) of other members.
 //! The history normally shrinks long before the disk is full. If another program suddenly fills the disk, the
 //! history is released immediately. Writes that do not fit wait for the release to finish instead of being
-//! rejected, once per shortage. This applies to both leaders and followers.
+//! rejected, unless little was written since the last one. Fast overwrites would otherwise outrun garbage collection,
+//! and fail on a disk that is full of garbage. This applies to both leaders and followers.
 
 use super::Driver;
 use crate::error::Result;
@@ -20,13 +21,17 @@ const MAX_WAIT_TICKS: u64 = 8_000 / TICK_MS;
 const EXPIRED_HISTORY_TICKS: u64 = 30_000 / TICK_MS;
 /// The number of ticks after which files that cannot be deleted are assumed to be pinned by a backup.
 const MAX_PINNED_TICKS: u64 = 1_000 / TICK_MS;
+/// Once this many bytes have been logged, another release may find garbage.
+const MIN_BYTES_BETWEEN_RELEASES: u64 = 16 << 20;
 
 /// Tracks the progress of releasing the watch history. A release advances by at most one stage per tick.
 pub(super) struct Release {
     stage: Stage,
     /// The tick at which the latest release started.
     started: u64,
-    /// The last tick at which the log may have contained history.
+    /// The size of the entries that were applied since then.
+    pub logged_bytes: u64,
+    /// The last tick at which the log may have contained history or garbage.
     last_retained: u64,
     /// For how many ticks space has been short while retired files could not be deleted.
     pinned_ticks: u64,
@@ -55,6 +60,7 @@ impl Release {
         Release {
             stage: if has_history { Stage::Retained } else { Stage::Released },
             started: 0,
+            logged_bytes: 0,
             last_retained: 0,
             pinned_ticks: 0,
         }
@@ -77,18 +83,19 @@ where
         is_deleting: bool,
     ) -> Result<bool> {
         let is_collecting = self.is_collecting();
-        if self.member.may_hold_history() {
+        let may_have_garbage = self.release.logged_bytes >= MIN_BYTES_BETWEEN_RELEASES;
+        if may_have_garbage || self.member.may_hold_history() {
             self.release.last_retained = self.ticks;
         }
         self.release.stage = match self.release.stage {
-            Stage::Spent if is_short => return Ok(false),
+            Stage::Spent if is_short && !may_have_garbage => return Ok(false),
             // The same writes may soon outrun garbage collection again, and should then wait for it too.
             Stage::Spent => {
                 self.release.last_retained = self.ticks;
                 self.release.stage = Stage::Retained;
                 return Ok(can_truncate(free));
             }
-            Stage::Released if !self.member.holds_history() => return Ok(false),
+            Stage::Released if !may_have_garbage && !self.member.holds_history() => return Ok(false),
             Stage::Retained if self.ticks - self.release.last_retained > EXPIRED_HISTORY_TICKS => {
                 self.release.stage = Stage::Released;
                 return Ok(false);
@@ -99,6 +106,7 @@ where
             }
             Stage::Released | Stage::Retained => {
                 self.release.started = self.ticks;
+                self.release.logged_bytes = 0;
                 self.member.expire_history(free, self.environment.reserve)?;
                 // Retaining the history has also delayed trimming the rest of the log, so trim it now.
                 if !is_disk_exhausted {
