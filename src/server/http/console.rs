@@ -2,12 +2,13 @@
 
 use super::call::Call;
 use super::params::bad_request;
+use super::reply_json::ReplyJson;
 use super::{body, respond};
 use crate::access::Caller;
 use crate::api::JsonBytes;
 use crate::api::slots::DATABASE_COUNT;
 use crate::error::{Error, ErrorCode, Result};
-use crate::kv::{CommandErrorKind, Reply, ValueData, format_double};
+use crate::kv::Reply;
 use crate::limits::{MAX_INLINE_ARGUMENTS, UNCHARGED_BYTES, blocking, pools};
 use crate::node::{Node, ReportKind};
 use crate::router::{Options, Scope};
@@ -15,19 +16,17 @@ use crate::server::admission::OpenConnection;
 use actix_web::HttpResponse;
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
+use futures_util::{StreamExt as _, stream};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
 const MAX_COMMAND_BYTES: usize = 1 << 20;
-/// The reply of a command that only reads is truncated at this size. Each of its elements counts as its
-/// length plus the overhead.
+/// The reply of a command that only reads is truncated at this size.
 const MAX_REPLY_BYTES: usize = 5 << 18;
-/// JSON takes up to this many bytes for each byte of a reply.
-const JSON_EXPANSION: usize = 6;
-const UNCHARGED_REPLY_BYTES: usize = UNCHARGED_BYTES / JSON_EXPANSION;
-const ELEMENT_OVERHEAD: usize = 32;
+/// The same, if memory is short. Even if each byte takes six in JSON, such a reply needs no reservation.
+const UNCHARGED_REPLY_BYTES: usize = UNCHARGED_BYTES / 6;
 const DEFAULT_SLOW_REQUESTS: usize = 100;
 const MAX_SLOW_REQUESTS: usize = 1000;
 /// How long `/session` waits for the numbers of keys.
@@ -70,71 +69,32 @@ pub async fn command(mut call: Call<'_>, run: CommandRunner) -> Result<HttpRespo
 
     // What a write returns may exist nowhere else, so only the reply to a read is cut short.
     let mut room = if may_write { usize::MAX } else { MAX_REPLY_BYTES };
-    let bytes = JSON_EXPANSION * reply.size().min(room);
+    let size = reply.size();
     if may_write {
-        memory.set_unchecked(bytes);
-    } else if bytes > UNCHARGED_BYTES && memory.resize(bytes).is_err() {
+        memory.set_unchecked(size);
+    } else if size > UNCHARGED_BYTES && memory.resize(size).is_err() {
         room = UNCHARGED_REPLY_BYTES;
     }
-    let json = blocking(move || Ok(json!({ "reply": to_json(reply, &mut room) }).to_string())).await?;
-    Ok(respond::json_bytes(json.into_bytes()))
+    let json = ReplyJson::new(reply, room);
+    let (first, json) =
+        if size <= UNCHARGED_BYTES { next_slice(json) } else { blocking(|| Ok(next_slice(json))).await? };
+    let mut response = HttpResponse::Ok();
+    response.content_type("application/json");
+    if json.is_finished() {
+        return Ok(response.body(first));
+    }
+    let rest = stream::try_unfold((json, memory), async |(json, memory)| {
+        if json.is_finished() {
+            return Ok(None);
+        }
+        let (slice, json) = blocking(|| Ok(next_slice(json))).await?;
+        Ok::<_, Error>(Some((slice, (json, memory))))
+    });
+    Ok(response.streaming(stream::iter([Ok(first)]).chain(rest)))
 }
 
-/// Converts a reply to the shape that it has in RESP2, using up `room`. Integers are text, because JavaScript
-/// would round them.
-fn to_json(reply: Reply, room: &mut usize) -> Value {
-    let truncated = || json!({ "truncated": true });
-    let flatten = |pairs: Vec<(Reply, Reply)>| pairs.into_iter().map(<[Reply; 2]>::from);
-    let size = match &reply {
-        Reply::Bytes(_) | Reply::Status(_) | Reply::Error(_) | Reply::BigNumber(_) => reply.size(),
-        _ => ELEMENT_OVERHEAD,
-    };
-    let Some(rest) = room.checked_sub(size) else { return truncated() };
-    *room = rest;
-    match reply {
-        Reply::Ok | Reply::Stored { .. } => json!({ "status": "OK" }),
-        Reply::Status(text) => json!({ "status": text }),
-        Reply::Error(error) if error.kind() == CommandErrorKind::ScriptsDisabled => {
-            json!({ "error": error.text(), "code": "scripts_disabled" })
-        }
-        Reply::Error(error) => json!({ "error": error.text() }),
-        Reply::Nil | Reply::NilArray | Reply::ConditionFailed { .. } => Value::Null,
-        Reply::Integer(integer) => json!({ "integer": integer.to_string() }),
-        Reply::Boolean(boolean) => to_json(Reply::from_bool(boolean), room),
-        Reply::Double(double) => format_double(double).into(),
-        Reply::BigNumber(digits) => digits.into(),
-        Reply::Bytes(bytes) => json!(JsonBytes(bytes.to_vec())),
-        Reply::Value(value) => match value.data {
-            ValueData::Inline(bytes) => to_json(Reply::Bytes(bytes), room),
-            ValueData::Chunked(_) | ValueData::Streamed(_) | ValueData::Omitted => truncated(),
-        },
-        Reply::Array(elements) | Reply::Set(elements) => {
-            let mut values = Vec::new();
-            for element in elements {
-                values.push(to_json(element, room));
-                if values.last().is_some_and(|last| last.get("truncated").is_some()) {
-                    break;
-                }
-            }
-            values.into()
-        }
-        Reply::Map(pairs) | Reply::Pairs(pairs) => {
-            to_json(Reply::Array(flatten(pairs).flatten().collect()), room)
-        }
-        Reply::PairMap(pairs) => {
-            to_json(Reply::Array(flatten(pairs).map(|pair| Reply::Array(pair.into())).collect()), room)
-        }
-        Reply::Streamed(streamed) => match to_json(streamed.head, room) {
-            Value::Array(elements) => elements.into_iter().chain([truncated()]).collect(),
-            _ => truncated(),
-        },
-        Reply::Page(_)
-        | Reply::Counts(_)
-        | Reply::Migration(_)
-        | Reply::Head(_)
-        | Reply::Usage(_)
-        | Reply::Uploads(_) => Value::Null,
-    }
+fn next_slice(mut json: ReplyJson) -> (Bytes, ReplyJson) {
+    (json.next_slice(), json)
 }
 
 /// `GET /session`

@@ -25,6 +25,7 @@ mod local_file;
 mod observed;
 mod openapi;
 mod params;
+mod reply_json;
 mod respond;
 mod secret_files;
 mod shorthand;
