@@ -491,6 +491,8 @@ impl Pass<'_, '_, '_, '_> {
         let mut has_rest = false;
         let value =
             if since.withdrawn == Withdrawn::Nothing { None } else { self.plan.earlier_value(change) };
+        // The elements of a list look like those of a set, but nothing removes them by name.
+        let value = value.filter(|(info, _)| has_named_elements(info.key_type));
         for fragment in value.into_iter().flat_map(|(_, fragments)| fragments) {
             let Fragment::Items(items) = fragment? else { continue };
             for Element(item) in &items {

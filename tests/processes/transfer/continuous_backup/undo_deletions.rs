@@ -300,9 +300,11 @@ fn what_the_application_has_removed_since_stays_removed() {
         "HSET hash root 1 x 1 kept 1",
         "ZADD zset 9 root 1 x 2 y 3 z 8 kept",
         "SADD one x",
+        "DEL list",
+        "RPUSH list x y",
     ];
     let partial = [
-        "DEL a b c d kept one",
+        "DEL a b c d kept one list",
         "SREM set x y z kept",
         "HDEL hash x kept",
         "ZREM zset x y z kept",
@@ -324,6 +326,7 @@ fn what_the_application_has_removed_since_stays_removed() {
             "SREM set x",
             "HDEL hash x",
             "SREM one x",
+            "SREM list x",
         ]);
         redis.pipeline(&[
             "ZADD zset 2 y 3 z 9 root",
@@ -344,8 +347,9 @@ fn what_the_application_has_removed_since_stays_removed() {
             "SORT set ALPHA",
             "HMGET hash x root kept",
             "ZRANGE zset 0 -1",
+            "LRANGE list 0 -1",
         ];
         let found = redis.pipeline(&reads).iter().map(Value::text).collect::<Vec<_>>();
-        assert_eq!(found, ["0", "1", "kept root", " 1 1", "kept root"], "{}", output.text());
+        assert_eq!(found, ["0", "1", "kept root", " 1 1", "kept root", "x y"], "{}", output.text());
     }
 }
