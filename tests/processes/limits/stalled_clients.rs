@@ -174,18 +174,22 @@ fn no_command_or_endpoint_escapes_the_limit_on_replies() {
     let script = br#"{"args": ["EVAL", "return ('\\1'):rep(2e6)", "0"]}"#;
     let escaped =
         encode_request(server.port, "POST", "/command", &[("Authorization", &WRITER.bearer())], Some(script));
+    let mut peak = 0;
     for bytes in commands.iter().map(redis).chain(endpoints.iter().map(repeated)).chain([escaped.repeat(4)]) {
         let _clients = [(); CLIENTS].map(|()| send_without_reading(server.port, &bytes));
         insist(server.port, BYSTANDER, &["INCR", "b/count"]);
         // Wait until the node has done all that it will do for them.
-        let mut peak = 0;
+        let before = peak;
+        peak = 0;
         wait_until("the node's memory stops growing", || {
             catstore_harness::sleep_ms(100);
             assert_eq!(server.exit_code(), None, "killed by {:.200}", bytes.escape_ascii().to_string());
             (std::mem::replace(&mut peak, peak_rss_bytes(server.pid())) == peak).then_some(())
         });
+        if peak > before {
+            println!("{} MiB after {:.200}", peak >> 20, bytes[..200].escape_ascii().to_string());
+        }
     }
-    println!("{} commands, peak memory: {} MiB", commands.len(), peak_rss_bytes(server.pid()) >> 20);
 }
 
 #[test]
