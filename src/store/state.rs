@@ -4,7 +4,7 @@
 use super::keys::{self, KindFilter};
 use super::record::Record;
 use super::value_log::ValueLog;
-use crate::error::Result;
+use crate::error::{Error, ErrorCode, Result};
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::ops::ControlFlow;
@@ -50,6 +50,13 @@ pub fn try_scan(
         })
     })?;
     result
+}
+
+/// A brief scan gives up after this many deleted rows. A scan that skips more in the write buffer starts a drain.
+pub(super) const MAX_SKIPPED_TOMBSTONES: usize = 4096;
+
+pub(super) fn not_brief() -> Error {
+    Error::new(ErrorCode::StorageFailure, "the scan would take too long")
 }
 
 /// Scans the rows whose kind matches `filter` in ascending order, starting at `from`.
@@ -304,6 +311,12 @@ pub trait View: Send + Sync {
 
     /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
+
+    /// Like [`View::scan`], but fails rather than pass more than [`MAX_SKIPPED_TOMBSTONES`] deleted rows in one layer, or
+    /// sort many new ones. A failure says nothing about the store: the caller repeats the scan where it may take long.
+    fn scan_briefly(&self, _from: &[u8], _to: &[u8], _visit: &mut Visitor<'_>) -> Result<()> {
+        Err(not_brief())
+    }
 
     /// Like [`View::scan`], for a range that ends at a *guard*: a row that is written no later than any row of the
     /// range, and exists for as long as they do. While the guard is only in the write buffer, so is the range.

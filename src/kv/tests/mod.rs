@@ -637,6 +637,13 @@ fn listing_pages_through_database_zero() {
         })
     };
     assert_eq!(group.read(list(None), ReadBudget::Small).0, ReadProgress::OutOfBudget);
+    let names = || KeyspaceCommand::List(ListQuery { limit: 2, ..ListQuery::default() });
+    let (progress, response) = group.read(names(), ReadBudget::Small);
+    assert_eq!(progress, ReadProgress::Done);
+    assert_eq!(
+        response.into_reply().unwrap(),
+        group.read(names(), ReadBudget::Large).1.into_reply().unwrap()
+    );
     for (after, values, next) in [(None, "12", Some("b")), (Some("b"), "3", None)] {
         let Ok(Reply::Page(page)) = group.read(list(after), ReadBudget::Large).1.into_reply() else {
             panic!()

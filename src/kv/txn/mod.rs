@@ -533,6 +533,21 @@ impl<'a> Txn<'a> {
         self.merge(from, to, |visit| self.view().scan(from, to, visit), &mut visit)
     }
 
+    /// Like [`Txn::scan`], for a range in which any number of rows may have been deleted. With a reduced budget, this
+    /// defers the transaction instead of passing them.
+    pub fn scan_or_defer(
+        &self,
+        from: &[u8],
+        to: &[u8],
+        mut visit: impl FnMut(&[u8], &[u8]) -> Result<ControlFlow<()>, Failure>,
+    ) -> Result<(), Failure> {
+        if !self.budget.is_reduced() {
+            return self.scan(from, to, visit);
+        }
+        let scanned = self.merge(from, to, |visit| self.view().scan_briefly(from, to, visit), &mut visit);
+        scanned.map_err(|_| Failure::NeedsFullBudget)
+    }
+
     /// Visits the members of a table from the subkey `from` on.
     fn scan_table(
         &self,

@@ -35,6 +35,8 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
 const MAX_SCANNED_ROWS: usize = 100_000;
 const MAX_SCANNED_BYTES: usize = 16 << 20;
+/// A page of up to this many names is first tried on the network thread, because another costs more than the page.
+const MAX_BRIEF_KEYS: u64 = 256;
 
 /// A command that is addressed to a group.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -239,8 +241,10 @@ pub fn visible_counts(txn: &Txn<'_>) -> DatabaseCounts {
 
 fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
     txn.check_unfrozen(&slots_in(database_of_prefix(&query.prefix)))?;
-    // Even a short scan may have to step over many deleted rows.
-    txn.require_full_budget()?;
+    let keys = txn.database_counts().get(split_database(&query.prefix).0).keys.unsigned_abs();
+    if query.values || query.limit == ListQuery::RANDOM || keys.min(query.limit as u64) > MAX_BRIEF_KEYS {
+        txn.require_full_budget()?;
+    }
     let (mut from, to) = keys::records_with_prefix(&query.prefix);
     if let Some(after) = &query.after {
         from = from.max([&keys::record(after)[..], &[0]].concat());
@@ -260,7 +264,6 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
         return Ok(Reply::Page(Box::new(page)));
     }
     if query.limit == ListQuery::RANDOM {
-        let keys = txn.database_counts().get(split_database(&query.prefix).0).keys.unsigned_abs();
         page.entries.extend(random_row(txn, &ranges, keys, |row, value| list_entry(txn, row, value, false))?);
         if !page.entries.is_empty() {
             return Ok(Reply::Page(Box::new(page)));
@@ -273,7 +276,7 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
         if page.after.is_some() {
             break;
         }
-        txn.scan(&from, &to, |row, value| {
+        txn.scan_or_defer(&from, &to, |row, value| {
             let key = keys::record_key(row).unwrap_or_default();
             if let Some(entry) = list_entry(txn, row, value, query.values)? {
                 let is_full = page.entries.len() >= query.limit || weight + entry.weight() > MAX_PAGE_BYTES;
@@ -287,6 +290,7 @@ fn list(txn: &mut Txn<'_>, query: &ListQuery) -> Result<Reply, Failure> {
             scanned_rows += 1;
             scanned_bytes += row.len() + value.len();
             if scanned_rows >= MAX_SCANNED_ROWS || scanned_bytes >= MAX_SCANNED_BYTES || txn.is_half_spent() {
+                txn.require_full_budget()?;
                 page.after = Some(key.to_vec().into());
                 return Ok(ControlFlow::Break(()));
             }

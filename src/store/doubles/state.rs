@@ -271,6 +271,10 @@ impl View for MemoryView {
         Ok(())
     }
 
+    fn scan_briefly(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        self.scan(from, to, visit)
+    }
+
     fn value_log(&self) -> &Arc<ValueLog> {
         &self.values
     }

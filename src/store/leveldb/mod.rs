@@ -16,7 +16,9 @@ pub use row_cache::without_caching;
 use self::long_rows::{RawKeys, is_short, root_key};
 use self::row_cache::{RowCache, TYPICAL_ROW_SIZE};
 use super::bloom::BloomFilter;
-use super::state::{DiskUsage, SmallTable, State, View, Visitor, WriteBatch, is_successor};
+use super::state::{
+    DiskUsage, MAX_SKIPPED_TOMBSTONES, SmallTable, State, View, Visitor, WriteBatch, is_successor,
+};
 use super::value_log::{ValueLog, ValueLogPin};
 use super::{fs_util, keys};
 use crate::backoff::Backoff;
@@ -330,7 +332,7 @@ impl LevelDbState {
 
     /// Writes a batch. Returns for each of its changes whether it probably overwrites a row.
     fn put(&self, batch: &WriteBatch, sync: bool) -> Result<Vec<bool>> {
-        let long = long_rows::translate(&KeysAt { state: self, snapshot: None }, batch);
+        let long = long_rows::translate(&KeysAt::new(self, None), batch);
         let long = long.inspect_err(|error| self.latch(error.clone()))?;
         self.renew_filter();
         let _keeps_filter = self.filter_lock.read();
@@ -357,7 +359,7 @@ impl LevelDbState {
     }
 
     fn read(&self, row: &[u8], snapshot: Option<&Snapshot<'_, RawKey<'static>>>) -> Result<Option<Vec<u8>>> {
-        let keys = KeysAt { state: self, snapshot };
+        let keys = KeysAt::new(self, snapshot);
         if is_short(row) {
             return keys.get(row);
         }
@@ -405,13 +407,14 @@ impl LevelDbState {
         &self,
         next: &mut Vec<u8>,
         to: &[u8],
+        max_skipped: u64,
         snapshot: Option<&Snapshot<'_, RawKey<'static>>>,
         visit: &mut Visitor<'_>,
     ) -> std::result::Result<(), String> {
         let mut step_started = coarse_time();
         let iterator = self.database.iter(read_options(next, snapshot));
         let mut cursor = RawIterator { iterator: iterator.raw_iterator(), _owner: &iterator };
-        cursor.set_upper_bound(to);
+        cursor.set_bounds(to, max_skipped);
         cursor.seek(next);
         // An iterator silently skips a corrupt block, which exposes older versions of the block's rows or
         // ends the scan early. So check its status before trusting each row, and at the end.
@@ -484,8 +487,9 @@ impl LevelDbState {
             let cpu_time = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
             let before = cpu_time();
             let snapshot = state.database.snapshot();
-            let _ = state
-                .resume_scan(&mut from.clone(), &to, Some(&snapshot), &mut |_, _| ControlFlow::Break(()));
+            let _ = state.resume_scan(&mut from.clone(), &to, u64::MAX, Some(&snapshot), &mut |_, _| {
+                ControlFlow::Break(())
+            });
             drop(snapshot);
             if Duration::try_from(cpu_time() - before).is_ok_and(|step| step > SLOW_STEP_THRESHOLD)
                 && state.disk_usage().is_some_and(|usage| usage.free >= usage.compaction_overhead)
@@ -534,7 +538,7 @@ impl State for LevelDbState {
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         let _pin = self.context.value_log.pin();
         let snapshot = self.database.snapshot();
-        long_rows::scan(&KeysAt { state: self, snapshot: Some(&snapshot) }, from, to, visit)
+        long_rows::scan(&KeysAt::new(self, Some(&snapshot)), from, to, visit)
     }
 
     fn write(&self, batch: &WriteBatch) -> Result<()> {
@@ -635,11 +639,19 @@ impl State for LevelDbState {
 struct KeysAt<'a> {
     state: &'a LevelDbState,
     snapshot: Option<&'a Snapshot<'a, RawKey<'static>>>,
+    /// A scan fails once it has passed this many tombstones and older versions.
+    max_skipped: u64,
+}
+
+impl<'a> KeysAt<'a> {
+    fn new(state: &'a LevelDbState, snapshot: Option<&'a Snapshot<'a, RawKey<'static>>>) -> KeysAt<'a> {
+        KeysAt { state, snapshot, max_skipped: u64::MAX }
+    }
 }
 
 impl RawKeys for KeysAt<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        let KeysAt { state, snapshot } = *self;
+        let KeysAt { state, snapshot, .. } = *self;
         let fill_cache = continues_ascent(key) || long_rows::is_inner(key);
         let value = state.call_with_retry("read", false, || {
             state
@@ -650,9 +662,9 @@ impl RawKeys for KeysAt<'_> {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        let KeysAt { state, snapshot } = *self;
+        let KeysAt { state, snapshot, max_skipped } = *self;
         let mut position = from.to_vec();
-        state.retry_scan(|| state.resume_scan(&mut position, to, snapshot, visit))
+        state.retry_scan(|| state.resume_scan(&mut position, to, max_skipped, snapshot, visit))
     }
 }
 
@@ -672,7 +684,7 @@ unsafe impl Sync for LevelDbView {}
 
 impl LevelDbView {
     fn keys(&self) -> KeysAt<'_> {
-        KeysAt { state: &self.state, snapshot: Some(&self.snapshot) }
+        KeysAt::new(&self.state, Some(&self.snapshot))
     }
 }
 
@@ -684,6 +696,15 @@ impl View for LevelDbView {
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
         long_rows::scan(&self.keys(), from, to, visit)
+    }
+
+    fn scan_briefly(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        long_rows::scan(
+            &KeysAt { max_skipped: MAX_SKIPPED_TOMBSTONES as u64, ..self.keys() },
+            from,
+            to,
+            visit,
+        )
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
@@ -817,18 +838,21 @@ struct RawIterator<'a, T> {
 
 unsafe extern "C" {
     /// Added by `patches/leveldb`.
-    fn leveldb_iter_set_upper_bound(
+    fn leveldb_iter_set_bounds(
         iterator: *mut sys::leveldb_iterator_t,
         key: *const c_char,
         length: usize,
+        max_skipped: u64,
     );
 }
 
 impl<T> RawIterator<'_, T> {
-    /// Makes the iterator end before `row`.
-    fn set_upper_bound(&mut self, row: &[u8]) {
+    /// Makes the iterator end before `row`, and fail once it has skipped more than `max_skipped` entries.
+    fn set_bounds(&mut self, row: &[u8], max_skipped: u64) {
         // SAFETY: `_owner` keeps the iterator alive, and LevelDB copies the `row.len()` bytes.
-        unsafe { leveldb_iter_set_upper_bound(self.iterator, row.as_ptr().cast::<c_char>(), row.len()) }
+        unsafe {
+            leveldb_iter_set_bounds(self.iterator, row.as_ptr().cast::<c_char>(), row.len(), max_skipped)
+        }
     }
 
     fn seek(&mut self, row: &[u8]) {

@@ -20,7 +20,9 @@ mod table;
 mod tests;
 
 use super::record::{Record, ValuePointer, is_same_record};
-use super::state::{DiskUsage, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch};
+use super::state::{
+    DiskUsage, MAX_SKIPPED_TOMBSTONES, MAX_WRITE_BACKLOG, State, View, Visitor, WriteBatch, not_brief,
+};
 use super::value_log::{ValueLog, ValueLogPin, ValueLogWriter};
 use crate::backoff::Backoff;
 use crate::error::{Error, ErrorCode, Result};
@@ -40,8 +42,8 @@ use table::{Change, Sequence, Table, TableCursor};
 /// every 100 ms.
 const OLD_VIEW_TIMEOUT: Duration = Duration::from_millis(500);
 const OLD_VIEW_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// A scan that skips more deleted rows than this starts a background drain, but does not wait for it.
-const MAX_SKIPPED_TOMBSTONES: usize = 4096;
+/// A brief scan gives up if the rows that no scan has sorted yet take more memory than this, in bytes.
+const MAX_BRIEFLY_SORTED: usize = 256 << 10;
 /// The active table, and the one that is being drained.
 const TABLES_IN_USE: usize = 2;
 /// A table may take one part in this many of the free disk space. Its rows are written twice, and compacted
@@ -401,6 +403,7 @@ impl MemtableView {
         &self,
         from: &[u8],
         to: &[u8],
+        max_tombstones: usize,
         scan_base: impl FnOnce(&mut Visitor<'_>) -> Result<()>,
         visit: &mut Visitor<'_>,
     ) -> Result<()> {
@@ -410,7 +413,7 @@ impl MemtableView {
         let immutable = self.layers.immutable.as_deref().map(|table| (table, Sequence::MAX));
         let tables = std::iter::once((&*self.layers.active, *self.sequence)).chain(immutable);
         let cursors = tables.map(|(table, sequence)| TableCursor::new(table, sequence, (from, to)));
-        let mut buffered = BufferedRows { cursors: cursors.collect(), tombstones: 0 };
+        let mut buffered = BufferedRows { cursors: cursors.collect(), tombstones: 0, max_tombstones };
         let mut flow = ControlFlow::Continue(());
         let is_unchanged = buffered.current().is_none();
         if is_unchanged {
@@ -427,7 +430,7 @@ impl MemtableView {
         if buffered.tombstones > MAX_SKIPPED_TOMBSTONES && self.is_recent() {
             self.memtable.request_drain();
         }
-        Ok(())
+        if buffered.tombstones > max_tombstones { Err(not_brief()) } else { Ok(()) }
     }
 }
 
@@ -452,7 +455,16 @@ impl View for MemtableView {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        self.merge(from, to, |visit| self.layers.base()?.scan(from, to, visit), visit)
+        self.merge(from, to, usize::MAX, |visit| self.layers.base()?.scan(from, to, visit), visit)
+    }
+
+    fn scan_briefly(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
+        let tables = std::iter::once(&self.layers.active).chain(&self.layers.immutable);
+        if tables.map(|table| table.unsorted_bytes(from, to)).sum::<usize>() > MAX_BRIEFLY_SORTED {
+            return Err(not_brief());
+        }
+        let scan_base = |visit: &mut Visitor<'_>| self.layers.base()?.scan_briefly(from, to, visit);
+        self.merge(from, to, MAX_SKIPPED_TOMBSTONES, scan_base, visit)
     }
 
     /// A repair changes the row in the state, while this view keeps pointing to the corrupt copy.
@@ -486,7 +498,7 @@ impl View for MemtableView {
             }
             self.layers.base()?.scan(from, guard, visit)
         };
-        self.merge(from, guard, scan_base, visit)
+        self.merge(from, guard, usize::MAX, scan_base, visit)
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
@@ -500,6 +512,8 @@ struct BufferedRows<'a> {
     cursors: SmallVec<TableCursor<'a>, 2>,
     /// The number of deleted rows that the scan has skipped.
     tombstones: usize,
+    /// The scan ends once it has skipped more.
+    max_tombstones: usize,
 }
 
 impl BufferedRows<'_> {
@@ -524,7 +538,7 @@ impl BufferedRows<'_> {
             _ => self.tombstones += 1,
         }
         self.advance();
-        ControlFlow::Continue(())
+        if self.tombstones > self.max_tombstones { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
 
     /// Visits the buffered rows that precede a row of the base, and then that row or its buffered replacement.

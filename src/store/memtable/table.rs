@@ -77,6 +77,12 @@ fn size_of_key(row: &[u8]) -> usize {
 }
 
 impl Rows {
+    /// Returns the partitions that overlap `from..to`, each with the first byte of its rows.
+    fn partitions_in(&self, from: &[u8], to: &[u8]) -> impl Iterator<Item = (u8, &Mutex<Partition>)> {
+        let partitions = (0..=u8::MAX).zip(&self.partitions).skip(partition_of(from));
+        partitions.take_while(|(first, _)| *first == 0 || [*first][..] < *to)
+    }
+
     fn insert(&mut self, row: &[u8], value: Option<Bytes>) {
         if value.is_none() {
             self.deletions.push_back((self.sequence, RowKey::from(row)));
@@ -255,13 +261,15 @@ impl Table {
         WriteBatch { changes: changes.collect() }
     }
 
+    /// Returns the memory of the changes that a scan of `from..to` may have to sort.
+    pub(super) fn unsorted_bytes(&self, from: &[u8], to: &[u8]) -> usize {
+        self.rows.read().partitions_in(from, to).map(|(_, partition)| partition.lock().size).sum()
+    }
+
     /// Hands the changes of all partitions that overlap `from..to` to `index`.
     fn collect_changes(&self, index: &mut Index, from: &[u8], to: &[u8]) {
         let rows = self.rows.read();
-        for (first, partition) in (0..=u8::MAX).zip(&rows.partitions).skip(partition_of(from)) {
-            if first > 0 && [first][..] >= *to {
-                break;
-            }
+        for (first, partition) in rows.partitions_in(from, to) {
             let mut partition = partition.lock();
             if !partition.changed.is_empty() {
                 partition.is_indexed = true;

@@ -121,6 +121,41 @@ fn views_and_scans_do_not_trigger_a_drain() {
 }
 
 #[test]
+fn brief_scan_gives_up_where_it_would_be_slow() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = create(dir.path(), &WriteBatch::default()).1.live();
+    let memtable = Memtable::new(state, 64 << 20, |_| {});
+    let write = |first: u8, value: Option<Vec<u8>>| {
+        let row = |number: u32| [&[first][..], &number.to_be_bytes()].concat();
+        let changes = (0..20_000).map(|number| (row(number), value.clone())).collect();
+        memtable.write(&WriteBatch { changes }).unwrap();
+    };
+    let first_row = |from: &[u8]| {
+        let mut found = None;
+        let scanned = memtable.view().unwrap().scan_briefly(from, &[from[0] + 1], &mut |row, _| {
+            found = Some(row.to_vec());
+            ControlFlow::Break(())
+        });
+        scanned.ok().map(|()| found)
+    };
+    memtable.write(&rows(&[("a", Some("1")), ("bz", Some("1"))])).unwrap();
+    write(b'b', Some(vec![1]));
+    assert_eq!(first_row(b"a"), Some(Some(b"a".to_vec())));
+    assert_eq!(first_row(b"b"), None, "the buffer has many new rows");
+    memtable.flush().unwrap();
+    assert_eq!(first_row(b"b"), Some(Some(b"b\0\0\0\0".to_vec())));
+
+    write(b'b', None);
+    assert_eq!(memtable.scan_keys(b"b", b"c", 9).unwrap(), [b"bz"]);
+    assert_eq!(first_row(b"b"), None, "the buffer has many deletions");
+    let _keeps_tombstones = memtable.state.view().unwrap();
+    memtable.flush().unwrap();
+    assert_eq!(first_row(b"b"), None, "the index has many deletions");
+    assert_eq!(first_row(b"bz"), Some(Some(b"bz".to_vec())));
+    assert!(memtable.failure().is_none());
+}
+
+#[test]
 fn only_open_views_pin_the_value_log() {
     let state = disk().open().1.live();
     let values = state.value_log().clone();
