@@ -13,6 +13,8 @@ use std::ops::ControlFlow;
 
 /// The score of the members of a plain set.
 const SET_SCORE: f64 = 1.0;
+/// Searching a packed set more often than this costs more than reading it into a map.
+const MAX_PACKED_SEARCHES: u64 = 8;
 
 /// A way to combine sets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +72,8 @@ pub struct Combination {
 enum Input<'k> {
     Sorted(SortedSet<'k>),
     Plain(SetReader<'k>),
+    /// The scores of a packed sorted set.
+    Mapped(HashMap<Blob, f64>),
 }
 
 impl<'k> Input<'k> {
@@ -83,8 +87,20 @@ impl<'k> Input<'k> {
         }
     }
 
+    /// Prepares for many calls of [`Input::score`].
+    fn map_if_packed(&mut self, txn: &Txn<'_>) -> Result<(), Failure> {
+        if let Self::Sorted(set) = self
+            && set.is_packed()
+        {
+            let members = set.at_ranks(txn, 0..set.len(), Order::Ascending)?;
+            *self = Self::Mapped(members.into_iter().map(|member| (member.name, member.score)).collect());
+        }
+        Ok(())
+    }
+
     fn len(&self) -> u64 {
         match self {
+            Self::Mapped(scores) => scores.len() as u64,
             Self::Sorted(set) => set.len(),
             Self::Plain(set) => set.len(),
         }
@@ -92,6 +108,7 @@ impl<'k> Input<'k> {
 
     fn score(&self, txn: &Txn<'_>, name: &[u8]) -> Result<Option<f64>, Failure> {
         match self {
+            Self::Mapped(scores) => txn.charge_rows(1).map(|()| scores.get(name).copied()),
             Self::Sorted(set) => set.score(txn, name),
             Self::Plain(set) => Ok(set.contains(txn, name)?.then_some(SET_SCORE)),
         }
@@ -103,6 +120,14 @@ impl<'k> Input<'k> {
         mut visit: impl FnMut(Member) -> Result<ControlFlow<()>, Failure>,
     ) -> Result<(), Failure> {
         match self {
+            Self::Mapped(scores) => {
+                for (name, score) in scores {
+                    if visit(Member { name: name.clone(), score: *score })?.is_break() {
+                        break;
+                    }
+                }
+                Ok(())
+            }
             Self::Sorted(set) => set.walk(txn, 0..set.len(), Order::Ascending, visit),
             Self::Plain(set) => set.for_each(txn, |name| visit(Member { name, score: SET_SCORE })),
         }
@@ -129,6 +154,12 @@ impl Combination {
         if self.operation != Operation::Difference {
             // Process the inputs in the same order as Redis, because the order affects how sums are rounded.
             inputs.sort_by_key(|(input, _)| input.len());
+        }
+        if self.operation != Operation::Union
+            && let [(first, _), others @ ..] = &mut inputs[..]
+            && first.len() > MAX_PACKED_SEARCHES
+        {
+            others.iter_mut().try_for_each(|(input, _)| input.map_if_packed(txn))?;
         }
         let Some((first, others)) = inputs.split_first() else { return Ok(Vec::new()) };
         let mut members = match self.operation {
