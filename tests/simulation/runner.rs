@@ -29,6 +29,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "collection is packed",
     "collection is packed by its creation",
     "collection unpacked",
+    "collection unpacked on a small budget",
     "database moved",
     "database reused",
     "doubt settled",

@@ -50,7 +50,7 @@ impl RequestLimits {
     /// Returns the [size](crate::api::Item::size_of) of the largest item of a collection. It leaves room for
     /// the keys, pages and commands that restoring the item takes.
     pub fn item_bytes(&self) -> usize {
-        self.bytes.saturating_sub(32 * super::MAX_KEY_LEN)
+        self.bytes - (32 * super::MAX_KEY_LEN).min(self.bytes / 2)
     }
 
     /// Checks the number of a command's arguments, including its name, and their total size.

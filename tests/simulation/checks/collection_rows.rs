@@ -130,5 +130,9 @@ pub fn events(
                 .then_some("collection elements deleted in the background"),
         }
     };
-    rows.changes.iter().filter_map(event).collect()
+    let mut events: BTreeSet<_> = rows.changes.iter().filter_map(event).collect();
+    if events.contains("collection unpacked") && keyspace.publish().config.long.rows != u64::MAX {
+        events.insert("collection unpacked on a small budget");
+    }
+    events
 }
