@@ -157,6 +157,17 @@ impl KeyState {
         }
     }
 
+    /// A read that spans groups may have taken the counter of an absent key before its moment. The key must not have
+    /// changed since.
+    fn observe_watch_among_others(&mut self, reply: &Reply) -> Check {
+        match Expected::from_versions_reply(reply)? {
+            expected @ Expected::AbsentSince(version) if version < self.version => {
+                ensure(self.meets(expected))
+            }
+            _ => self.observe_watch(reply),
+        }
+    }
+
     fn meets(&self, expected: Expected) -> bool {
         match expected {
             Expected::Version(version) => self.satisfies(Condition::Version(version)),
@@ -355,6 +366,9 @@ impl Model {
             }
             KeyCommand::Exists(keys) => {
                 check_count(reply, keys.iter().filter(|key| self.key(key).exists()).count())
+            }
+            KeyCommand::Versions(keys) if keys.len() > 1 => {
+                self.check_each(keys, reply, KeyState::observe_watch_among_others)
             }
             KeyCommand::Versions(keys) => self.check_each(keys, reply, KeyState::observe_watch),
             KeyCommand::Stat(key) => self.key(key).observe(reply),
