@@ -89,6 +89,29 @@ fn positions_in_a_large_collection_take_few_rows() {
 }
 
 #[test]
+#[ignore = "make test-all"]
+fn large_sample_reads_little_more_than_it_returns() {
+    let mut group = Group::new();
+    for first in (0..100_000).step_by(10_000) {
+        let members: String = (first..first + 10_000).map(|number| format!(" m{number}")).collect();
+        group.run(command(&format!("SADD set{members}")));
+    }
+    let rows_read = || group.machine.publish().rows_read.load(std::sync::atomic::Ordering::Relaxed);
+    // With repeats, 18,100 of 20,000 members are expected to be distinct.
+    for (count, distinct) in [(20_000, 20_000..=20_000), (-20_000, 17_000..=19_000)] {
+        let before = rows_read();
+        let reply =
+            group.read(command(&format!("SRANDMEMBER set {count}")), ReadBudget::Large).1.into_reply();
+        let Ok(Reply::Array(members)) = reply else { panic!("{reply:?}") };
+        assert!(rows_read() - before < 60_000, "{count} visited {} rows", rows_read() - before);
+        assert_eq!(members.len(), 20_000);
+        let names: std::collections::BTreeSet<_> =
+            members.iter().map(|member| format!("{member:?}")).collect();
+        assert!(distinct.contains(&names.len()), "{} of {count} are distinct", names.len());
+    }
+}
+
+#[test]
 fn work_budget_covers_lookups_set_loading_and_superseded_writes() {
     let mut group = group_with_work_limit(100_000);
     let long = "x".repeat(4000);

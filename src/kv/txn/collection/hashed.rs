@@ -21,6 +21,9 @@ const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// Drawing one random row costs about as much as scanning this many.
 const ROWS_PER_DRAW: u64 = 16;
+/// A larger sample takes a run of rows with each draw, so that it costs little more than reading it. Every row still
+/// has the same chance, and its neighbors are unrelated to it.
+const MAX_DRAWS: u64 = 1024;
 
 /// The arguments of `HSCAN`, `SSCAN` and `ZSCAN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -150,7 +153,7 @@ pub(super) fn sample_among(
     }
     let wanted = count.unsigned_abs();
     let mut picked = Vec::new();
-    if len <= wanted.saturating_add(1).saturating_mul(ROWS_PER_DRAW) {
+    if len <= (wanted.min(MAX_DRAWS) + 1) * ROWS_PER_DRAW || len / 2 <= wanted {
         txn.charge_rows(len / ROWS_PER_DRAW)?;
         let indexes = pick(txn, (0..len).collect(), count)?;
         let mut rows: HashMap<u64, Option<Row>> = indexes.iter().map(|index| (*index, None)).collect();
@@ -170,20 +173,23 @@ pub(super) fn sample_among(
     } else {
         let mut seen = HashSet::new();
         let mut misses = 0;
+        let run = wanted.div_ceil(MAX_DRAWS) as usize;
         // A client that removes members in the order of a scan leaves the first positions empty.
         let lowest = first_position(txn, members)?;
         while (picked.len() as u64) < wanted {
             let spacing = (MAX_POSITION - lowest) / len + 1;
             let width = (spacing * (ROWS_PER_DRAW / 2)).saturating_mul(1 << (misses / 16).min(48));
             txn.charge_rows(1)?;
-            let Some(row) = draw(txn, members, (lowest, width.min(MAX_POSITION)), &included)? else {
-                misses += 1;
-                continue;
-            };
-            misses = 0;
-            if count < 0 || seen.insert(row.subkey().to_vec()) {
-                txn.charge_reply(row.memory() as u64)?;
-                picked.push(row);
+            let rows = draw(txn, members, (lowest, width.min(MAX_POSITION)), run, &included)?;
+            misses = if rows.is_empty() { misses + 1 } else { 0 };
+            for row in rows.into_iter().take(wanted as usize - picked.len()) {
+                if count < 0 || seen.insert(row.subkey().to_vec()) {
+                    txn.charge_reply(row.memory() as u64)?;
+                    picked.push(row);
+                    // Shuffles the runs.
+                    let last = picked.len() - 1;
+                    picked.swap(last, txn.random() as usize % (last + 1));
+                }
             }
         }
     }
@@ -202,30 +208,36 @@ fn first_position(txn: &Txn<'_>, members: &Members) -> Result<u64, Failure> {
 }
 
 /// Returns the row with a random rank in a random window of `width` positions, which ends after `lowest`, if
-/// it has one. Every row has the same chance, whereas the first row after a random position would more often
-/// be one that follows a large gap.
+/// it has one, and its successors up to a `run` of rows. Every row has the same chance, whereas the first row
+/// after a random position would more often be one that follows a large gap.
 fn draw(
     txn: &Txn<'_>,
     members: &Members,
     (lowest, width): (u64, u64),
+    run: usize,
     included: impl Fn(&Row) -> Result<bool, Failure>,
-) -> Result<Option<Row>, Failure> {
+) -> Result<Vec<Row>, Failure> {
     let end = lowest + txn.random() % (MAX_POSITION - lowest + width) + 1;
     let mut skipped = txn.random() % ROWS_PER_DRAW;
-    let mut found = None;
-    members.scan(txn, &end.saturating_sub(width).to_be_bytes()[8 - POSITION_LEN..], |row| {
-        if position_of(&row) >= end {
-            return Ok(ControlFlow::Break(()));
-        }
-        if included(&row)? {
-            if skipped == 0 {
-                found = Some(row);
+    let mut found = Vec::new();
+    // A run that reaches the last row continues with the first.
+    for start in [end.saturating_sub(width), lowest] {
+        members.scan(txn, &start.to_be_bytes()[8 - POSITION_LEN..], |row| {
+            if found.is_empty() && position_of(&row) >= end {
                 return Ok(ControlFlow::Break(()));
             }
-            skipped -= 1;
+            if included(&row)? {
+                match skipped {
+                    0 => found.push(row),
+                    _ => skipped -= 1,
+                }
+            }
+            Ok(if found.len() < run { ControlFlow::Continue(()) } else { ControlFlow::Break(()) })
+        })?;
+        if found.is_empty() || found.len() == run {
+            break;
         }
-        Ok(ControlFlow::Continue(()))
-    })?;
+    }
     Ok(found)
 }
 
