@@ -35,7 +35,7 @@ pub const MAX_PAGE_BYTES: usize = 1 << 20;
 /// A page also ends after scanning this many rows or bytes, even if all of them were skipped.
 const MAX_SCANNED_ROWS: usize = 100_000;
 const MAX_SCANNED_BYTES: usize = 16 << 20;
-/// A page of up to this many names is first tried on the network thread, because another costs more than the page.
+/// A page of up to this many names is first tried on the network thread. Changing threads costs more.
 const MAX_BRIEF_KEYS: u64 = 256;
 
 /// A command that is addressed to a group.
