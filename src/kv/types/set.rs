@@ -399,7 +399,7 @@ fn pop(txn: &mut Txn<'_>, key: &Key, count: u64) -> Result<Vec<Reply>, Failure> 
         return set.destroy(txn).map(|()| replies);
     }
     picked.sort_by_cached_key(|member| member.position());
-    picked.iter().try_for_each(|member| set.remove(txn, &member.name).map(drop))?;
+    picked.iter().try_for_each(|member| set.remove_found(txn, member))?;
     set.save(txn, "spop").map(|()| replies)
 }
 

@@ -59,7 +59,7 @@ impl Field {
         Ok(Field { name: hashed::name_of(txn, &row)?, location: Location::Row(row) })
     }
 
-    /// Orders fields as their rows are stored, so that neighbors share a read from the disk.
+    /// Orders fields as their rows are stored, in which order they are the fastest to change.
     pub(crate) fn position(&self) -> u64 {
         if let Location::Row(row) = &self.location { hashed::position_of(row) } else { 0 }
     }
@@ -358,6 +358,15 @@ impl<'k, const IS_SET: bool> Dictionary<'k, IS_SET> {
     pub(crate) fn remove(&mut self, txn: &mut Txn<'_>, name: &[u8]) -> Result<bool, Failure> {
         txn.withdraw(self.stored.key(), Some(name));
         Ok(!self.has_expired(txn, name)? && self.discard(txn, name)?)
+    }
+
+    /// Like [`Dictionary::remove`], without a second lookup. The `field` must still exist.
+    pub(crate) fn remove_found(&mut self, txn: &mut Txn<'_>, field: &Field) -> Result<(), Failure> {
+        let Location::Row(row) = &field.location else { return self.remove(txn, &field.name).map(drop) };
+        txn.withdraw(self.stored.key(), Some(&field.name));
+        self.deadlines().set(txn, &mut self.stored.tree, &field.name, None)?;
+        let subkey = row.subkey_after(txn, 0)?;
+        self.stored.members.remove(txn, &subkey, row.size())
     }
 
     /// Like [`Dictionary::remove`], but also for a field that has expired.
