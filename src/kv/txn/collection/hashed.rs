@@ -21,9 +21,9 @@ const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// Drawing one random row costs about as much as scanning this many.
 const ROWS_PER_DRAW: u64 = 16;
-/// A larger sample takes a run of rows with each draw, so that it costs little more than reading it. Every row still
-/// has the same chance, and its neighbors are unrelated to it.
-const MAX_DRAWS: u64 = 1024;
+/// A larger sample takes a run of rows with each draw, so that it costs little more than reading it. Runs grow only
+/// with the square root of the sample, because a pop leaves them as gaps, which make later draws less even.
+const MAX_SINGLE_DRAWS: u64 = 1024;
 
 /// The arguments of `HSCAN`, `SSCAN` and `ZSCAN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,7 +153,8 @@ pub(super) fn sample_among(
     }
     let wanted = count.unsigned_abs();
     let mut picked = Vec::new();
-    if len <= (wanted.min(MAX_DRAWS) + 1) * ROWS_PER_DRAW || len / 2 <= wanted {
+    let run = wanted.div_ceil(MAX_SINGLE_DRAWS).isqrt();
+    if len / ROWS_PER_DRAW <= wanted / run + 1 || len / 2 <= wanted {
         txn.charge_rows(len / ROWS_PER_DRAW)?;
         let indexes = pick(txn, (0..len).collect(), count)?;
         let mut rows: HashMap<u64, Option<Row>> = indexes.iter().map(|index| (*index, None)).collect();
@@ -173,14 +174,13 @@ pub(super) fn sample_among(
     } else {
         let mut seen = HashSet::new();
         let mut misses = 0;
-        let run = wanted.div_ceil(MAX_DRAWS) as usize;
         // A client that removes members in the order of a scan leaves the first positions empty.
         let lowest = first_position(txn, members)?;
         while (picked.len() as u64) < wanted {
             let spacing = (MAX_POSITION - lowest) / len + 1;
             let width = (spacing * (ROWS_PER_DRAW / 2)).saturating_mul(1 << (misses / 16).min(48));
             txn.charge_rows(1)?;
-            let rows = draw(txn, members, (lowest, width.min(MAX_POSITION)), run, &included)?;
+            let rows = draw(txn, members, (lowest, width.min(MAX_POSITION)), run as usize, &included)?;
             misses = if rows.is_empty() { misses + 1 } else { 0 };
             for row in rows.into_iter().take(wanted as usize - picked.len()) {
                 if count < 0 || seen.insert(row.subkey().to_vec()) {
@@ -208,8 +208,8 @@ fn first_position(txn: &Txn<'_>, members: &Members) -> Result<u64, Failure> {
 }
 
 /// Returns the row with a random rank in a random window of `width` positions, which ends after `lowest`, if
-/// it has one, and its successors up to a `run` of rows. Every row has the same chance, whereas the first row
-/// after a random position would more often be one that follows a large gap.
+/// it has one, and its successors up to a `run` of rows. Rows have the same chance while no window holds more
+/// than [`ROWS_PER_DRAW`], whereas the first row after a random position would more often follow a large gap.
 fn draw(
     txn: &Txn<'_>,
     members: &Members,
