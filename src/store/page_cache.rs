@@ -18,7 +18,7 @@ thread_local! {
 }
 
 /// Runs `read` without waiting for the disk, and returns whether it found all of its data in memory. `read` must
-/// only look up rows and values, and must discard its errors.
+/// only read rows and values, and must not report its errors.
 pub fn probe(read: impl FnOnce()) -> bool {
     /// Ends the probe even if `read` panics.
     struct Reset;

@@ -312,8 +312,9 @@ pub trait View: Send + Sync {
     /// Visits rows like [`State::scan`]. The visitor runs without any lock held.
     fn scan(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()>;
 
-    /// Like [`View::scan`], but fails rather than pass thousands of deleted rows, or sort as many new ones.
-    /// A failure says nothing about the store: the caller repeats the scan where it may take long.
+    /// Like [`View::scan`], but fails rather than wait for the disk, sort many new rows, or pass more than
+    /// [`MAX_SKIPPED_TOMBSTONES`] deleted ones in one layer. A failure says nothing about the store: the caller
+    /// repeats the scan where it may take long.
     fn scan_briefly(&self, _from: &[u8], _to: &[u8], _visit: &mut Visitor<'_>) -> Result<()> {
         Err(not_brief())
     }

@@ -63,6 +63,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+/// What a brief scan is charged for its seeks and the deleted rows that it passes, which it cannot count.
+const ROWS_PER_BRIEF_SCAN: u64 = 16;
+
 /// The inputs shared by all transactions in a batch or a read request.
 pub struct Environment<'a> {
     pub view: &'a dyn View,
@@ -544,6 +547,7 @@ impl<'a> Txn<'a> {
         if !self.budget.is_reduced() {
             return self.scan(from, to, visit);
         }
+        self.budget.charge_rows(ROWS_PER_BRIEF_SCAN)?;
         let scanned = self.merge(from, to, |visit| self.view().scan_briefly(from, to, visit), &mut visit);
         scanned.map_err(|_| Failure::NeedsFullBudget)
     }

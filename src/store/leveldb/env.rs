@@ -108,6 +108,7 @@ mod tests {
     use crate::store::page_cache::{is_supported, probe};
     use leveldb::compaction::Compaction;
     use leveldb::database::Database;
+    use leveldb::iterator::Iterable;
     use leveldb::kv::KV;
     use leveldb::options::{Options, ReadOptions, WriteOptions};
 
@@ -119,6 +120,22 @@ mod tests {
     fn reads() -> u64 {
         let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
         counters.lines().find_map(|line| line.strip_prefix("syscr: ")?.parse().ok()).unwrap()
+    }
+
+    #[test]
+    fn probing_scan_stops_at_the_first_block_that_is_not_cached() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = open(dir.path());
+        (0..100_000).for_each(|key| database.put(WriteOptions::new(), key, &[0; 100]).unwrap());
+        database.compact(&0, &i32::MAX);
+        for file in std::fs::read_dir(dir.path()).unwrap() {
+            let Ok(file) = std::fs::File::open(file.unwrap().path()) else { continue };
+            rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+        }
+        let before = reads();
+        probe(|| drop(database.iter(ReadOptions { fill_cache: false, ..ReadOptions::new() }).next()));
+        let blocks = reads() - before;
+        assert!(blocks < 10, "the search for the first row tried {blocks} blocks");
     }
 
     #[test]

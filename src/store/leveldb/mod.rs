@@ -20,7 +20,7 @@ use super::state::{
     DiskUsage, MAX_SKIPPED_TOMBSTONES, SmallTable, State, View, Visitor, WriteBatch, is_successor,
 };
 use super::value_log::{ValueLog, ValueLogPin};
-use super::{fs_util, keys};
+use super::{fs_util, keys, page_cache};
 use crate::backoff::Backoff;
 use crate::clock::now_ms;
 use crate::error::{Error, ErrorCode, Result};
@@ -699,12 +699,10 @@ impl View for LevelDbView {
     }
 
     fn scan_briefly(&self, from: &[u8], to: &[u8], visit: &mut Visitor<'_>) -> Result<()> {
-        long_rows::scan(
-            &KeysAt { max_skipped: MAX_SKIPPED_TOMBSTONES as u64, ..self.keys() },
-            from,
-            to,
-            visit,
-        )
+        let keys = KeysAt { max_skipped: MAX_SKIPPED_TOMBSTONES as u64, ..self.keys() };
+        let mut scanned = Ok(());
+        page_cache::probe(|| scanned = long_rows::scan(&keys, from, to, visit));
+        scanned
     }
 
     fn value_log(&self) -> &Arc<ValueLog> {
