@@ -7,6 +7,9 @@
 //! The debt from long transactions holds back only further long transactions, and gets at least half of each
 //! repayment. It can take a minute to repay, and the application must be able to renew its locks meanwhile.
 //!
+//! An account that waits for another's long transaction keeps its share of that time as *credit* for its batches.
+//! Otherwise it would get a share only of the gaps between long transactions.
+//!
 //! A fair queue alone is not enough. Most clients wait for each reply before they write again, so they would
 //! get one request for every batch or long transaction of a busy neighbor. An account therefore *competes*
 //! not only while it has requests, but also for [`RESERVED_MS`] after each reply, and the leader stays idle
@@ -49,6 +52,8 @@ struct Balance {
     /// The debt from batches, and that from long transactions.
     short_debt_us: u64,
     long_debt_us: u64,
+    /// What its batches may cost before they add to its debt. It lapses once the account stops competing.
+    credit_us: u64,
     /// The number of its queued requests.
     waiting: usize,
     /// When one of them last left the queue, or when the first arrived.
@@ -193,7 +198,9 @@ impl Accounts {
     pub fn charge(&mut self, account: Account, cost_us: u64) {
         let max_debt_us = self.max_debt_us;
         let balance = self.open(account);
-        balance.short_debt_us = (balance.short_debt_us + cost_us).min(max_debt_us);
+        let covered_us = balance.credit_us.min(cost_us);
+        balance.credit_us -= covered_us;
+        balance.short_debt_us = (balance.short_debt_us + cost_us - covered_us).min(max_debt_us);
         balance.charged_us += cost_us;
         if balance.is_overdrawn() {
             self.forgive();
@@ -263,6 +270,12 @@ impl Accounts {
             let balance = &mut self.balances[usize::from(account.0)];
             if is_contended && balance.is_overdrawn() {
                 balance.overdrawn_us += elapsed_us;
+            }
+            if !balance.competes(now) {
+                balance.credit_us = 0;
+            } else if balance.waiting > 0 && self.running.is_some_and(|payer| payer != *account) {
+                let surplus_us = repayment_us.saturating_sub(balance.debt_us());
+                balance.credit_us = (balance.credit_us + surplus_us).min(self.max_debt_us);
             }
             balance.repay(repayment_us);
             balance.is_live = balance.debt_us() > 0 || balance.competes(now) || now < balance.active_until;

@@ -208,6 +208,13 @@ proptest! {
 }
 
 #[test]
+fn small_writes_keep_their_share_of_the_time_that_long_transactions_take() {
+    let long = Application { clients: 2, evaluation_us: 600_000, price_us: 0, pause_us: 0 };
+    let leader = Leader::run(&[Application { evaluation_us: 1000, ..long }, long, long, long, long, MODEST]);
+    assert!(leader.services[0].time_us >= DURATION_US / 6 * 2 / 3, "{:?}", leader.services);
+}
+
+#[test]
 fn neighbor_that_writes_rarely_does_not_wait_for_a_long_transaction_each_time() {
     let scripts = Application { clients: 2, evaluation_us: 5_000_000, price_us: 0, pause_us: 0 };
     let mut leader = Leader::run(&[scripts, Application { pause_us: 1_000_000, ..MODEST }]);
