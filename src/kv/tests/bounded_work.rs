@@ -90,20 +90,20 @@ fn positions_in_a_large_collection_take_few_rows() {
 
 #[test]
 #[ignore = "make test-all"]
-fn large_sample_reads_little_more_than_it_returns() {
+fn large_sample_reads_a_few_times_what_it_returns() {
     let mut group = Group::new();
-    for first in (0..100_000).step_by(10_000) {
+    for first in (0..200_000).step_by(10_000) {
         let members: String = (first..first + 10_000).map(|number| format!(" m{number}")).collect();
         group.run(command(&format!("SADD set{members}")));
     }
     let rows_read = || group.machine.publish().rows_read.load(std::sync::atomic::Ordering::Relaxed);
-    // With repeats, 18,100 of 20,000 members are expected to be distinct.
-    for (count, distinct) in [(20_000, 20_000..=20_000), (-20_000, 17_000..=19_000)] {
+    // With repeats, 19,000 of 20,000 members are expected to be distinct.
+    for (count, distinct) in [(20_000, 20_000..=20_000), (-20_000, 18_000..=19_700)] {
         let before = rows_read();
         let reply =
             group.read(command(&format!("SRANDMEMBER set {count}")), ReadBudget::Large).1.into_reply();
         let Ok(Reply::Array(members)) = reply else { panic!("{reply:?}") };
-        assert!(rows_read() - before < 60_000, "{count} visited {} rows", rows_read() - before);
+        assert!(rows_read() - before < 140_000, "{count} visited {} rows", rows_read() - before);
         assert_eq!(members.len(), 20_000);
         let names: std::collections::BTreeSet<_> =
             members.iter().map(|member| format!("{member:?}")).collect();

@@ -21,7 +21,7 @@ const MAX_PAGE_LEN: u64 = 10_000;
 const MAX_PAGE_BYTES: u64 = 1 << 20;
 /// Drawing one random row costs about as much as scanning this many.
 const ROWS_PER_DRAW: u64 = 16;
-/// A larger sample takes a run of rows with each draw, so that it costs little more than reading it. Runs grow only
+/// A larger sample takes a run of rows with each draw, so that it needs far fewer draws than rows. Runs grow only
 /// with the square root of the sample, because a pop leaves them as gaps, which make later draws less even.
 const MAX_SINGLE_DRAWS: u64 = 1024;
 
