@@ -13,7 +13,7 @@ fn set_mode(path: impl AsRef<Path>, mode: u32) {
 }
 
 fn is_private(path: &Path) -> bool {
-    fs::metadata(path).unwrap().permissions().mode() & 0o077 == 0
+    fs::metadata(path).is_ok_and(|metadata| metadata.permissions().mode() & 0o077 == 0)
 }
 
 #[test]
@@ -24,7 +24,9 @@ fn existing_data_directory_becomes_private() {
         fs::create_dir(&spec.data).unwrap();
         set_mode(&spec.data, 0o755);
         let _node = spec.spawn();
-        let public: Vec<_> = list_files(&spec.data).into_iter().filter(|path| !is_private(path)).collect();
+        // The node may rename a file after it was listed.
+        let mut public = list_files(&spec.data);
+        public.retain(|path| !is_private(path) && path.exists());
         // The directory of a server only holds those of its roles, and may hold other things.
         let own = if role == "server" { spec.data.join("worker") } else { spec.data.clone() };
         assert!(is_private(&own) && public.is_empty(), "{role}: {public:?}");

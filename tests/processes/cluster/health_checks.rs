@@ -108,6 +108,9 @@ fn idle_nodes_detect_a_hung_disk() {
     let worker = env.node_spec("worker", free_port(), &["--master", &master.address()]);
     let worker = worker.data(&disk.0.join("worker")).spawn();
     worker.put("a", "happy");
+    // The worker serves before it has registered and saved the topology, which both need the disk.
+    env.run_at(&master, &["status", "--wait"]).assert_exit(0);
+    catstore_harness::sleep_ms(1500);
     let frozen = disk.freeze();
     wait_for_health(&worker, false);
     wait_for_health(&master, false);

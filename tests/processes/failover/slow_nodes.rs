@@ -18,6 +18,8 @@ fn pauses_of_any_server_cause_no_error_and_lose_no_message() {
         pause(&fleet.members[(fleet.leader() + distance_from_leader) % 3], milliseconds);
         fleet.wait_for_catch_up();
         probes.wait_for_progress();
+        // The next pause may hit the same server. Unless the others ask it in between, they see one long silence.
+        sleep_ms(1500);
     }
     assert_eq!(probes.finish(), Complaints::default());
 }
