@@ -132,6 +132,12 @@ impl Offers {
         expire(&mut self.sent, now)
     }
 
+    /// Removes the snapshot `id`.
+    pub fn release(&mut self, id: u64) {
+        self.held.remove(&id);
+        self.indexes.remove(&id);
+    }
+
     /// Removes and returns the ids of all snapshots.
     pub fn release_all(&mut self) -> Vec<u64> {
         self.indexes.clear();

@@ -127,6 +127,8 @@ pub enum Job<S, B> {
     Unreachable(u64),
     /// The Raft snapshot or the backup with this ID is still being read.
     SnapshotUsed(u64),
+    /// It has a damaged value that was overwritten since, so that no repair can complete it.
+    SnapshotSpoiled(u64),
     Fetched(u64, Option<B>),
     /// The result of flushing a generation: the index up to which it is durable.
     Flushed(Weak<dyn State>, Result<u64>),

@@ -48,6 +48,13 @@ impl<M: StateMachine, L: RaftLog, G: Generations> Member<M, L, G> {
         self.offers.used(id, now);
     }
 
+    /// Releases the Raft snapshot or the backup `id`. A member that needs a snapshot is offered a new one.
+    pub fn release_offer(&mut self, id: u64) {
+        self.core.node.mut_store().offered = None;
+        self.offers.release(id);
+        self.outputs.released.push(id);
+    }
+
     /// Releases all Raft snapshots and backups. Their readers have to start again.
     pub fn release_offers(&mut self) {
         self.core.node.mut_store().offered = None;

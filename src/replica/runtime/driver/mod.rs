@@ -384,6 +384,7 @@ where
             }
             Job::Unreachable(peer) => member.peer_unreachable(peer),
             Job::SnapshotUsed(id) => member.snapshot_used(now_ms(), id),
+            Job::SnapshotSpoiled(id) => member.release_offer(id),
             Job::Fetched(id, built) => member.fetched(id, built),
             Job::Flushed(_, Ok(index)) => member.flushed(now_ms(), index)?,
             Job::Flushed(state, Err(error)) => member.flush_failed(&state, error)?,

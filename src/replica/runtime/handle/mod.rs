@@ -502,8 +502,13 @@ impl<M: StateMachine> Replica<M> {
     /// Returns the snapshot `id` and keeps it from expiring, unless its reader has to start over.
     fn use_offer(&self, id: u64) -> Result<Option<Offer>> {
         self.shared.check_open()?;
+        let Some(offer) = self.shared.offers.lock().get(&id).cloned() else { return Ok(None) };
+        if offer.view.is_spoiled() {
+            self.inbox.post(Job::SnapshotSpoiled(id));
+            return Ok(None);
+        }
         self.inbox.post(Job::SnapshotUsed(id));
-        Ok(self.shared.offers.lock().get(&id).filter(|offer| !offer.view.is_spoiled()).cloned())
+        Ok(Some(offer))
     }
 
     /// Reads a row with its value for a member whose own copy is corrupt. Blocks.
