@@ -41,6 +41,20 @@ pub(super) fn stopped_master(cause: &Error, address: &str, has_other_masters: bo
     } else {
         format!("run {promote}, which rebuilds it from the worker and loses no key")
     };
-    Error::new(ErrorCode::Starting, format!("the master of this server has stopped: {}", cause.detail()))
+    Error::new(ErrorCode::Starting, "the master of this server has stopped")
+        .cause(Error::new(cause.code(), cause.detail()))
         .hint(remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::shared::{says_only_starting, starting_error};
+
+    #[test]
+    fn wait_of_the_worker_does_not_hide_the_damage_of_the_master() {
+        let damage = Error::new(ErrorCode::Corrupt, "a file is corrupt");
+        assert!(!says_only_starting(&stopped_master(&damage, "alpha:3000", false)));
+        assert!(says_only_starting(&starting_error()));
+    }
 }

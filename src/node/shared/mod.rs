@@ -119,7 +119,7 @@ impl Shared {
     /// Replies to registrations must not pass through here: a wait quotes them, and would come to quote itself.
     #[cold]
     pub fn explain(&self, error: Error) -> Error {
-        if error.code() != ErrorCode::Starting {
+        if !says_only_starting(&error) {
             return error;
         }
         self.wait().map_or(error, |wait| wait.error())
@@ -219,6 +219,11 @@ impl Shared {
 pub fn starting_error() -> Error {
     Error::new(ErrorCode::Starting, "this node is starting and does not know its cluster ID yet")
         .hint("retry in a moment")
+}
+
+/// An error with a cause, such as damage, is not resolved by the end of a wait.
+pub(super) fn says_only_starting(error: &Error) -> bool {
+    error.code() == ErrorCode::Starting && std::error::Error::source(error).is_none()
 }
 
 pub fn not_leader_error() -> Error {
