@@ -56,6 +56,7 @@ fn clone_gets_a_new_snapshot_if_a_damaged_value_of_the_first_was_overwritten() {
     source.put("last", "new");
     assert!(corrupt_bytes(&source.data.join("log"), &old) > 0);
     fleet.heal();
+    wait_until("the clone has its copy", || startup.is_finished().then_some(()));
     let clone = startup.join().expect("startup thread panicked").expect("the clone starts");
     clone.wait_for_log("cannot receive snapshot");
     assert_eq!(clone.get("/kv/last?consistency=stale").text(), "new");
