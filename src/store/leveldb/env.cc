@@ -125,6 +125,12 @@ class TableEnv final : public leveldb::EnvWrapper {
     return OfNewTable(status);
   }
 
+  // LevelDB's own log would grow for as long as the database is open. Its errors also reach the callers.
+  Status NewLogger(const std::string& path, leveldb::Logger** result) override {
+    *result = nullptr;
+    return Status::OK();
+  }
+
   void Schedule(void (*work)(void*), void* argument) override {
     target()->Schedule([](void*) { is_compaction_thread = true; }, nullptr);
     target()->Schedule(work, argument);

@@ -13,7 +13,7 @@ use leveldb::snapshots::Snapshots;
 use proptest::prelude::*;
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// A compaction starts a new table after this many bytes.
@@ -36,6 +36,31 @@ fn length_of(database: &Database<i32>, key: i32) -> Option<usize> {
 /// Writes the memtable to a table, and waits for the background thread.
 fn flush(database: &Database<i32>) {
     database.compact(&i32::MAX, &i32::MAX);
+}
+
+fn files(dir: &Path, pattern: &str) -> Vec<PathBuf> {
+    let mut paths = Vec::from_iter(std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()));
+    paths.retain(|path| path.file_name().unwrap().to_string_lossy().contains(pattern));
+    paths.sort();
+    paths
+}
+
+#[test]
+fn bookkeeping_stays_small_while_the_database_is_open() {
+    let dir = tempfile::tempdir().unwrap();
+    let database = open(dir.path());
+    for key in 0..5 {
+        // This stands in for the edits of a long life.
+        let manifest = std::fs::OpenOptions::new().write(true).open(&files(dir.path(), "MANIFEST")[0]);
+        manifest.unwrap().set_len(2 << 20).unwrap();
+        put(&database, key, 1);
+        flush(&database);
+        let sizes = files(dir.path(), "MANIFEST").into_iter().map(|path| path.metadata().unwrap().len());
+        assert!(sizes.sum::<u64>() < 4096);
+    }
+    assert!(files(dir.path(), "LOG").is_empty());
+    drop(database);
+    assert_eq!(open(dir.path()).keys_iter(ReadOptions::new()).count(), 5);
 }
 
 #[test]
@@ -69,10 +94,11 @@ fn flush_into_a_gap_of_a_running_compaction_hides_no_row() {
         flush(&database);
     }
 
+    let tables = files(dir.path(), ".ldb");
     std::thread::scope(|scope| {
         scope.spawn(|| database.compact(&0, &many.end));
         let deadline = Instant::now() + Duration::from_secs(60);
-        while !std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("Compacting") {
+        while files(dir.path(), ".ldb") == tables {
             assert!(Instant::now() < deadline, "timed out waiting for the compaction");
         }
         put(&database, 1, 1);
@@ -136,12 +162,13 @@ fn a_table_that_is_gone_is_damage_and_one_that_cannot_be_written_is_not() {
 fn scans_trigger_compactions_but_point_reads_do_not() {
     let dir = tempfile::tempdir().unwrap();
     let database = open(dir.path());
-    let has_compacted = || std::fs::read_to_string(dir.path().join("LOG")).unwrap().contains("Compacting");
     // The newer table covers key 2, but does not contain it.
     for keys in [&[1, 2, 3][..], &[1, 3]] {
         keys.iter().for_each(|key| put(&database, *key, 100_000));
         flush(&database);
     }
+    let tables = files(dir.path(), ".ldb");
+    let has_compacted = || files(dir.path(), ".ldb") != tables;
     for _ in 0..1000 {
         assert!(database.get(ReadOptions::new(), 2).unwrap().is_some());
     }
