@@ -3,6 +3,7 @@
 use super::compact::{Layout, Values};
 use super::part::{Output, Part, Sink};
 use super::primitives::Input;
+use super::template::Templates;
 use super::{DecodeError, Dialect, Spool, ensure, stream, types};
 use crate::api::{Item, JsonBytes, KeyType};
 use crate::kv::model::number::{format_double, parse_double_leniently};
@@ -16,6 +17,7 @@ pub(super) fn read_value<E: From<DecodeError>>(
     input: &mut impl Read,
     (dialect, value_type): (Dialect, u8),
     max_bytes: usize,
+    templates: &Templates,
     spool: &mut dyn Spool,
     sink: &mut Sink<'_, E>,
 ) -> Result<(), E> {
@@ -54,6 +56,18 @@ pub(super) fn read_value<E: From<DecodeError>>(
             return Ok(skip_module_data(input)?);
         }
         types::ARRAY => return out.reject("it is an array").and_then(|()| Ok(skip_array(input)?)),
+        types::TEMPLATE_LISTPACK
+        | types::TEMPLATE_LISTPACK_BY_ID
+        | types::TEMPLATE_ARRAY
+        | types::TEMPLATE_ARRAY_BY_ID => return templates.read_hash(input, value_type, out),
+        types::ROARING_BITMAP => {
+            out.reject("it is a Roaring bitmap")?;
+            return Ok(input.skip_lengths(1).and_then(|()| input.skip_string())?);
+        }
+        types::SET_LISTPACK_WITH_TTLS | types::SET_WITH_TTLS => {
+            out.reject("it is a set whose members have TTLs")?;
+            return Ok(skip_set_with_ttls(input, value_type)?);
+        }
         _ => return Err(unknown().into()),
     };
     out.send(Part::Begin(key_type))?;
@@ -239,6 +253,19 @@ fn skip_array(input: &mut impl Read) -> Result<(), DecodeError> {
             (_, 1 | 2) => input.skip(8)?,
             _ => return Err(DecodeError::Malformed("an element of an array has an unknown tag")),
         }
+    }
+    Ok(())
+}
+
+fn skip_set_with_ttls(input: &mut impl Read, value_type: u8) -> Result<(), DecodeError> {
+    // The set begins with its first expiry time.
+    input.skip(8)?;
+    if value_type == types::SET_LISTPACK_WITH_TTLS {
+        return input.skip_string();
+    }
+    for _ in 0..input.length()? {
+        input.skip_lengths(1)?;
+        input.skip_string()?;
     }
     Ok(())
 }

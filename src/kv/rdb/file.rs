@@ -1,8 +1,9 @@
 //! The two containers of values: files, and the payloads of `DUMP`.
 
 use super::decode::{module_name, read_value, skip_module_data};
-use super::part::Sink;
+use super::part::{Part, Sink};
 use super::primitives::{Input, write_length, write_string};
+use super::template::Templates;
 use super::{DecodeError, Dialect, Spool, ensure, types};
 use crc::{CRC_64_REDIS, Crc, Digest, Table};
 use std::io::{self, Read, Write};
@@ -19,9 +20,14 @@ const CHECKSUM_VERSION: u16 = 5;
 const MIN_VALKEY_VERSION: u16 = 80;
 /// The length of the version and the checksum that end a payload.
 const TRAILER_LEN: usize = 10;
+/// The most that an item of a file may take, and all of its templates together.
+const MAX_ITEM_BYTES: usize = crate::kv::model::TransactionLimits::MAX_BYTES as usize;
 
 /// Bytes from this one on are opcodes, and the others are the types of values.
 const FIRST_OPCODE: u8 = 240;
+const NO_EVICTION: u8 = 241;
+const TEMPLATE: u8 = 242;
+const KEY_METADATA: u8 = 243;
 const SLOT_SIZES: u8 = 244;
 const FUNCTION: u8 = 245;
 const FUNCTION_PRERELEASE: u8 = 246;
@@ -45,7 +51,9 @@ pub fn seal_payload(payload: &mut Vec<u8>) {
 /// Checks the trailer of a payload. Returns the type and the encoded value, and the version.
 pub fn verify_payload(payload: &[u8]) -> Option<(&[u8], u16)> {
     let (body, [low, high, checksum @ ..]) = payload.split_last_chunk::<TRAILER_LEN>()?;
-    let is_intact = CRC.checksum(&payload[..body.len() + 2]).to_le_bytes() == *checksum;
+    // Zero stands for no checksum. Redis replicates `HIMPORT SET` as such a payload.
+    let is_intact =
+        *checksum == [0; 8] || CRC.checksum(&payload[..body.len() + 2]).to_le_bytes() == *checksum;
     is_intact.then_some((body, u16::from_le_bytes([*low, *high])))
 }
 
@@ -59,8 +67,25 @@ pub fn read_payload<E: From<DecodeError>>(
     sink: &mut Sink<'_, E>,
 ) -> Result<(), E> {
     let dialect = if version >= MIN_VALKEY_VERSION { Dialect::Valkey } else { Dialect::Redis };
-    let value_type = body.byte().map_err(DecodeError::from)?;
-    read_value(&mut body, (dialect, value_type), max_item_bytes, spool, sink)
+    let mut value_type = body.byte().map_err(DecodeError::from)?;
+    if (dialect, value_type) == (Dialect::Redis, KEY_METADATA) {
+        if skip_key_metadata(&mut body)? {
+            return sink(Part::Unsupported("it has the metadata of a module".to_owned()));
+        }
+        value_type = body.byte().map_err(DecodeError::from)?;
+    }
+    read_value(&mut body, (dialect, value_type), max_item_bytes, &Templates::new(0), spool, sink)
+}
+
+/// Skips what modules have attached to a key. Returns whether any of them forbids loading the key without that.
+fn skip_key_metadata(input: &mut impl Read) -> Result<bool, DecodeError> {
+    const MAY_BE_IGNORED: u32 = 1;
+    let mut is_required = false;
+    for _ in 0..input.length()? {
+        is_required |= u32::from_le_bytes(input.array()?) & MAY_BE_IGNORED == 0;
+        skip_module_data(input)?;
+    }
+    Ok(is_required)
 }
 
 /// Returns the payload of `FUNCTION DUMP` for libraries with these sources.
@@ -120,6 +145,8 @@ pub struct KeyHeader {
     /// In milliseconds since the Unix epoch.
     pub expires_at_ms: Option<u64>,
     value_type: u8,
+    /// A property of the key that catstore lacks.
+    omitted: Option<&'static str>,
 }
 
 /// The contents of a file.
@@ -143,6 +170,7 @@ pub struct FileReader<R> {
     dialect: Dialect,
     version: u16,
     database: u64,
+    templates: Templates,
 }
 
 impl<R: Read> FileReader<R> {
@@ -155,7 +183,13 @@ impl<R: Read> FileReader<R> {
             _ => return Err(DecodeError::Malformed("it is not an RDB file")),
         };
         match String::from_utf8_lossy(&digits).parse::<u16>() {
-            Ok(version @ 1..) => Ok(FileReader { input, dialect, version, database: 0 }),
+            Ok(version @ 1..) => Ok(FileReader {
+                input,
+                dialect,
+                version,
+                database: 0,
+                templates: Templates::new(MAX_ITEM_BYTES),
+            }),
             _ => Err(DecodeError::Malformed("its version is invalid")),
         }
     }
@@ -164,12 +198,22 @@ impl<R: Read> FileReader<R> {
     pub fn next_record(&mut self) -> Result<Option<Record>, DecodeError> {
         let input = &mut self.input;
         let mut expires_at_ms = None;
+        let mut omitted = None;
+        let is_redis = self.dialect == Dialect::Redis;
         loop {
             match input.byte()? {
                 value_type @ ..FIRST_OPCODE => {
                     let database = self.database;
                     let name = input.string(super::MAX_NAME_BYTES)?;
-                    return Ok(Some(Record::Key(KeyHeader { database, name, expires_at_ms, value_type })));
+                    let header = KeyHeader { database, name, expires_at_ms, value_type, omitted };
+                    return Ok(Some(Record::Key(header)));
+                }
+                NO_EVICTION if is_redis => omitted = Some("the protection from eviction"),
+                TEMPLATE if is_redis => self.templates.read(input)?,
+                KEY_METADATA if is_redis => {
+                    if skip_key_metadata(input)? {
+                        omitted = Some("the metadata");
+                    }
                 }
                 DATABASE => self.database = input.length()?,
                 EXPIRY_MS => expires_at_ms = Some(input.signed(8)?.max(0).unsigned_abs()),
@@ -212,8 +256,16 @@ impl<R: Read> FileReader<R> {
         spool: &mut dyn Spool,
         sink: &mut Sink<'_, E>,
     ) -> Result<(), E> {
-        let max_item_bytes = crate::kv::model::TransactionLimits::MAX_BYTES as usize;
-        read_value(&mut self.input, (self.dialect, header.value_type), max_item_bytes, spool, sink)
+        let format = (self.dialect, header.value_type);
+        let mut is_rejected = false;
+        read_value(&mut self.input, format, MAX_ITEM_BYTES, &self.templates, spool, &mut |part| {
+            is_rejected |= matches!(part, Part::Unsupported(_) | Part::TooLarge);
+            sink(part)
+        })?;
+        match header.omitted {
+            Some(what) if !is_rejected => sink(Part::Omitted(what)),
+            _ => Ok(()),
+        }
     }
 }
 

@@ -15,6 +15,7 @@ mod file;
 mod part;
 mod primitives;
 mod stream;
+mod template;
 #[cfg(test)]
 mod tests;
 
@@ -118,4 +119,11 @@ mod types {
     /// Adds pending entries without an owner.
     pub const STREAM_5: u8 = 27;
     pub const ARRAY: u8 = 28;
+    pub const TEMPLATE_LISTPACK: u8 = 29;
+    pub const TEMPLATE_LISTPACK_BY_ID: u8 = 30;
+    pub const TEMPLATE_ARRAY: u8 = 31;
+    pub const TEMPLATE_ARRAY_BY_ID: u8 = 32;
+    pub const ROARING_BITMAP: u8 = 33;
+    pub const SET_LISTPACK_WITH_TTLS: u8 = 34;
+    pub const SET_WITH_TTLS: u8 = 35;
 }

@@ -6,6 +6,7 @@ mod extreme_shapes;
 mod killed_jobs;
 mod live_import;
 mod malicious_archives;
+mod rdb_encodings;
 mod rdb_files;
 mod redis_import;
 mod restore_target;
