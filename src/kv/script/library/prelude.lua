@@ -363,9 +363,10 @@ end
 local redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
-    REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400,
+    REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400, SERVER_NAME = "catstore",
 }
-globals.redis = redis
+-- Scripts that were written for Valkey say `server`.
+globals.redis, globals.server = redis, redis
 redis.call, redis.pcall = host.call, host.pcall
 
 local function raise(message)
@@ -501,7 +502,7 @@ local function positional_arguments(name, callback)
 end
 
 -- What `redis` is while a library is being loaded.
-local loader = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM")
+local loader = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM SERVER_NAME")
 
 function loader.register_function(...)
     local count = select("#", ...)
@@ -531,7 +532,7 @@ for name in next, environment do
 end
 for name, value in next, globals do
     environment[name] = value
-    if type(value) == "table" and value ~= environment then
+    if type(value) == "table" and value ~= environment and name ~= "server" then
         freeze(value)
     end
 end
@@ -543,11 +544,10 @@ local STRICT = freeze({
 freeze(setmetatable(environment, STRICT))
 freeze(setmetatable(loader, STRICT))
 
--- The globals of a library are an empty table that leads to one of these two. While it is being loaded, it sees neither
--- data, time nor random numbers. Libraries that were written for Valkey say `server` instead of `redis`.
+-- The globals of a library are an empty table that leads to `load_globals` or to `environment`. While it is being loaded, it sees neither
+-- data, time nor random numbers.
 local load_globals = freeze(setmetatable({ redis = loader, server = loader }, STRICT))
-local call_globals = freeze(setmetatable({ redis = redis, server = redis }, { __index = environment }))
-local phase = { __index = call_globals }
+local phase = { __index = environment }
 local library_globals = freeze(setmetatable({}, phase))
 
 -- Runs the body of a library, and returns what it has registered. It must be called through `run`.
@@ -567,7 +567,7 @@ end
 -- Runs a script. Returns true and its result, or false, what it raised, an error message and a line number.
 local function run(script, ...)
     line, names, name_count = nil, nil, 0
-    raised, registered, is_registered, phase.__index = nil, nil, nil, call_globals
+    raised, registered, is_registered, phase.__index = nil, nil, nil, environment
     local succeeded, result = xpcall(script, locate, ...)
     if succeeded then
         return true, result
