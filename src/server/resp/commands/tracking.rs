@@ -8,7 +8,8 @@ use crate::server::resp::clients;
 use crate::server::resp::session::{Session, Tracking, TrackingMode};
 use std::sync::Arc;
 
-const MAX_PREFIXES: usize = 1024;
+/// Each `CLIENT TRACKING` registers all of them again, which takes a few milliseconds.
+const MAX_PREFIXES: usize = 16 << 10;
 const MAX_PREFIX_BYTES: usize = 256;
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
@@ -97,19 +98,35 @@ fn add_prefixes(existing: &[Blob], new: &[&[u8]]) -> Result<Vec<Blob>, CommandEr
         )
         .into());
     }
-    for (index, prefix) in new.iter().enumerate() {
-        let existing = existing.iter().map(|other| ("an existing", &other[..]));
-        let mut others = existing.chain(new[index + 1..].iter().map(|other| ("another provided", *other)));
-        if let Some((kind, other)) =
-            others.find(|(_, other)| other.starts_with(prefix) || prefix.starts_with(other))
-        {
-            let prefix = excerpt(prefix);
-            let other = excerpt(other);
-            let rule = "Prefixes for a single client must not overlap.";
-            return Err(format!("ERR Prefix '{prefix}' overlaps with {kind} prefix '{other}'. {rule}").into());
+    let all: Vec<Blob> =
+        existing.iter().cloned().chain(new.iter().map(|prefix| prefix.to_vec().into())).collect();
+    let Some((earlier, later)) = find_overlap(&all, existing.len()) else { return Ok(all) };
+    let (prefix, kind, other) = if earlier < existing.len() {
+        (later, "an existing", earlier)
+    } else {
+        (earlier, "another provided", later)
+    };
+    let prefix = excerpt(&all[prefix]);
+    let other = excerpt(&all[other]);
+    let rule = "Prefixes for a single client must not overlap.";
+    Err(format!("ERR Prefix '{prefix}' overlaps with {kind} prefix '{other}'. {rule}").into())
+}
+
+/// Returns the positions of two prefixes of which one starts with the other. Those before `first_new` may overlap
+/// among themselves.
+fn find_overlap(prefixes: &[Blob], first_new: usize) -> Option<(usize, usize)> {
+    let mut sorted = Vec::from_iter(0..prefixes.len());
+    sorted.sort_by_key(|position| &prefixes[*position]);
+    // In this order, all that start with a prefix follow it directly.
+    let mut shortest = *sorted.first()?;
+    for &position in &sorted[1..] {
+        if !prefixes[position].starts_with(&prefixes[shortest]) {
+            shortest = position;
+        } else if position.max(shortest) >= first_new {
+            return Some((position.min(shortest), position.max(shortest)));
         }
     }
-    Ok(existing.iter().cloned().chain(new.iter().map(|prefix| prefix.to_vec().into())).collect())
+    None
 }
 
 /// `CLIENT CACHING YES | NO`
@@ -160,4 +177,32 @@ pub(super) fn describe(session: &Session) -> Reply {
         ("redirect", redirection(session)),
         ("prefixes", Reply::Array(prefixes.into_iter().map(Reply::Bytes).collect())),
     ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn client_can_track_thousands_of_prefixes() {
+        let prefixes = Vec::from_iter((0..=MAX_PREFIXES).map(|number| format!("user:{number}:")));
+        let prefixes = Vec::from_iter(prefixes.iter().map(String::as_bytes));
+        assert_eq!(add_prefixes(&[], &prefixes[..10_000]).unwrap().len(), 10_000);
+        assert!(add_prefixes(&[], &prefixes).is_err());
+    }
+
+    proptest! {
+        #[test]
+        fn new_prefixes_are_refused_if_they_overlap_any_other(
+            texts in prop::collection::vec("[ab]{0,4}", 0..6),
+            first_new in 0..6usize,
+        ) {
+            let prefixes = Vec::from_iter(texts.iter().map(|text| Blob::from(text.as_bytes().to_vec())));
+            let overlaps = |left: &String, right: &String| left.starts_with(right) || right.starts_with(left);
+            let expected =
+                (first_new..texts.len()).any(|new| texts[..new].iter().any(|old| overlaps(old, &texts[new])));
+            prop_assert_eq!(find_overlap(&prefixes, first_new).is_some(), expected);
+        }
+    }
 }
