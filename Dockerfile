@@ -36,7 +36,7 @@ USER 10001:10001
 # To use another port, set CATSTORE_PORT so that the health check uses it too.
 ENV CATSTORE_DATA=/var/lib/catstore \
     CATSTORE_DEPLOYMENT=container \
-    CATSTORE_HOST=0.0.0.0 \
+    CATSTORE_HOST=:: \
     CATSTORE_PORT=3000
 VOLUME /var/lib/catstore
 EXPOSE 3000

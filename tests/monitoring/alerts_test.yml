@@ -23,6 +23,22 @@ tests:
           - {labels: '{alertname="CatstoreMastersDegraded", job="catstore"}', value: 1}
           - {labels: '{alertname="CatstoreNodeDown", job="catstore", instance="c"}', value: 1}
 
+  - name: all pods of one cluster vanish, and one pod of another
+    interval: 1m
+    input_series:
+      - {series: 'up{job="catstore", namespace="gone", instance="a"}', values: 1x4 stale}
+      - {series: 'up{job="catstore", namespace="smaller", instance="a"}', values: 1x4 stale}
+      - {series: 'up{job="catstore", namespace="smaller", instance="b"}', values: 1x180}
+      - {series: 'up{job="postgres", instance="d"}', values: 1x4 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 3h
+        exp_samples:
+          - {labels: '{alertname="CatstoreClusterVanished", job="catstore", namespace="gone"}', value: 1}
+
   - name: two servers of three have lost their data
     interval: 1m
     input_series:

@@ -20,6 +20,17 @@ groups:
           summary: Some or all keys of {{ $labels.job }} are unavailable.
           runbook_url: docs/operations/alerts.md#group-unavailable
 
+      # Prometheus forgets the targets that it no longer discovers, so they are not down, but absent.
+      - alert: CatstoreClusterVanished
+        expr: |
+          count by (cluster, namespace, job) (last_over_time(up{job=~".*catstore.*"}[1d]))
+          unless count by (cluster, namespace, job) (up{job=~".*catstore.*"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Prometheus no longer finds any node of {{ $labels.job }}.
+          runbook_url: docs/operations/alerts.md#cluster-vanished
+
       - alert: CatstoreGroupDegraded
         expr: max by (cluster, namespace, job) (catstore_groups{state="degraded"}) > 0
         for: 1m

@@ -36,13 +36,13 @@ defaults
 
 frontend probes
     mode http
-    bind :8404
+    bind "${ANY}:8404" v4v6
     monitor-uri /ready
 
 listen catstore
-    bind :3000
+    bind "${ANY}:3000" v4v6
     {{- range $databases }}
-    bind :{{ .port }}
+    bind "${ANY}:{{ .port }}" v4v6
     {{- end }}
     # A server that refuses the check gets no new connections, but keeps those that it has. The connections of a server that
     # stops answering are closed.
@@ -109,7 +109,11 @@ spec:
       containers:
         - name: haproxy
           {{- include "catstore.container" . | nindent 10 }}
-          command: [/usr/sbin/haproxy, -W, -db, -f, /etc/haproxy/haproxy.cfg]
+          # It listens on IPv6 too, unless the kernel lacks that.
+          command:
+            - /bin/sh
+            - -c
+            - "[ ! -e /proc/net/if_inet6 ] || export ANY=::; exec /usr/sbin/haproxy -W -db -f /etc/haproxy/haproxy.cfg"
           # The proxy is ready even if no server is. Its clients would otherwise settle on the proxy of another node.
           readinessProbe:
             httpGet: {path: /ready, port: 8404}

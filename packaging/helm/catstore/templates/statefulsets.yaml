@@ -1,3 +1,6 @@
+{{- if semverCompare "<3.12.0-0" .Capabilities.HelmVersion.Version }}
+{{- fail "this chart needs Helm 3.12 or later, whose `uninstall --cascade foreground` waits for the servers" }}
+{{- end }}
 {{- $name := include "catstore.name" . }}
 {{- $tls := include "catstore.tlsSecret" . }}
 {{- $scheme := ternary "HTTPS" "HTTP" (not (empty $tls)) }}
