@@ -28,7 +28,7 @@ const MIN_HIDDEN_LEN: usize = 32;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub fn parse_address(text: &str) -> Result<String> {
-    let rest = text.trim().trim_start_matches("http://").trim_end_matches('/');
+    let rest = without_http(text);
     let default_port = DEFAULT_PORT.to_string();
     // A mistyped number must not pass for a host: the resolver would read 10.0.3 as 10.0.0.3.
     let is_numeric = rest.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
@@ -45,6 +45,13 @@ pub fn parse_address(text: &str) -> Result<String> {
         _ => Err(Error::new(ErrorCode::Usage, format!("invalid address {:?}", hide_credentials(text)))
             .hint("use 3000, host, host:3000, [::1]:3000 or http://host:3000; for TLS, add --ca FILE")),
     }
+}
+
+/// Returns an address without its surrounding whitespace, its scheme `http://`, and its last slash.
+pub fn without_http(text: &str) -> &str {
+    let text = text.trim();
+    let rest = text.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("http"));
+    rest.map_or(text, |(_, rest)| rest).trim_end_matches('/')
 }
 
 /// Replaces what may be a token in the addresses in `text`, so that it can be shown.
@@ -91,6 +98,7 @@ mod tests {
             (" 3000 ", "127.0.0.1:3000"),
             ("box-1.lan:3000", "box-1.lan:3000"),
             ("http://box:3000/", "box:3000"),
+            ("HTTP://box:3000/\r", "box:3000"),
             ("http://3000", "127.0.0.1:3000"),
             ("box", "box:3000"),
             ("10.0.0.7", "10.0.0.7:3000"),

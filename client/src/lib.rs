@@ -111,9 +111,9 @@ mod watch;
 mod tests;
 
 pub use crate::api::{ChangedKey, CollectionPage, Condition, Item, KeyType, WatchReset};
-#[doc(hidden)]
-pub use address::hide_credentials;
 pub use address::{DEFAULT_PORT, parse_address};
+#[doc(hidden)]
+pub use address::{hide_credentials, without_http};
 pub use download::{Download, ResumePoint, ValueMetadata};
 pub use kv::{PutOptions, PutResponse, Scan, Value};
 pub use stat::KeyStat;

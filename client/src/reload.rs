@@ -94,11 +94,24 @@ impl<T> fmt::Debug for Reloadable<T> {
     }
 }
 
+/// Decodes a file as an editor has saved it: as UTF-8, or with a byte order mark also as UTF-16. A file that was joined
+/// from several can have a mark in any line. An invalid sequence, which may be in a comment, becomes U+FFFD.
+pub fn decode_text(bytes: &[u8]) -> String {
+    encoding_rs::UTF_8.decode(bytes).0.replace('\u{feff}', "")
+}
+
+/// Reads a file with tokens or in PEM format, as [`decode_text`] does. Each line ends with `\n`, and has no whitespace
+/// around it.
+///
+/// # Errors
+///
+/// Those of [`std::fs::read`].
+pub fn read_text(path: &Path) -> io::Result<String> {
+    Ok(decode_text(&std::fs::read(path)?).lines().flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
 fn read(paths: &[PathBuf]) -> Result<String> {
-    let read = |path: &PathBuf| match std::fs::read_to_string(path) {
-        Ok(text) => Ok(text + "\n"),
-        Err(error) => Err(read_error(path, error)),
-    };
+    let read = |path: &PathBuf| read_text(path).map_err(|error| read_error(path, error));
     paths.iter().map(read).collect()
 }
 

@@ -36,8 +36,9 @@ impl InstalledCluster {
     pub fn load() -> Result<Option<InstalledCluster>> {
         let Some(path) = settings::find(settings::SERVER_FILE) else { return Ok(None) };
         let variables = settings::read(&path).map_err(|error| read_error(&path, error))?;
-        let certificate =
-            variables.get("CATSTORE_TLS_CERT").and_then(|path| std::fs::read_to_string(path).ok());
+        let certificate = variables
+            .get("CATSTORE_TLS_CERT")
+            .and_then(|path| crate::reload::read_text(Path::new(path)).ok());
         let names = certificate_names::from_pem(&certificate.unwrap_or_default());
         let cluster = InstalledCluster::new(&path, &variables, &names);
         cluster.map(Some).map_err(|error| error.context(&path.to_string_lossy()))

@@ -13,12 +13,12 @@
 //! - Values and tokens are never logged.
 
 mod admin;
+mod database_url;
 mod exit;
 mod help;
 mod installed;
 mod keys;
 mod options;
-mod redis_url;
 mod run;
 mod terminal;
 mod transfer;

@@ -1,13 +1,13 @@
 //! Options shared by several subcommands, and parsers for sizes, durations and keys.
 
+use super::database_url::DatabaseUrl;
 use super::installed::InstalledCluster;
-use super::redis_url::RedisUrl;
 use super::terminal::advice::Setting;
 use super::terminal::logging::LogFormat;
 use super::terminal::output;
 use crate::api::{check_database_name, find_database, is_database_token};
-use crate::client::{Client, ClientBuilder, hide_credentials, parse_address};
-use crate::encoding::text;
+use crate::client::{Client, ClientBuilder, hide_credentials, parse_address, without_http};
+use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::TransactionLimits;
 use crate::node::{NodeOptions, NodeTls, Tokens};
@@ -75,7 +75,8 @@ pub struct NodeArgs {
     /// The same as PORT, in the spelling of redis-server
     #[arg(long = "port", short = 'p', value_name = "PORT", hide = true)]
     pub port_option: Option<u16>,
-    /// Address to listen on [default: 127.0.0.1, or 0.0.0.0 for a server with peers on other machines]
+    /// Address to listen on [default: 127.0.0.1, or for a server with peers on other machines ::, which is every
+    /// address of IPv4 and IPv6]
     #[arg(long, value_name = "HOST", env = "CATSTORE_HOST")]
     pub host: Option<String>,
     /// Data directory [default: catstore/ROLE-PORT in $XDG_DATA_HOME or ~/.local/share]
@@ -137,7 +138,7 @@ pub struct NodeArgs {
     pub max_transaction_size: Option<usize>,
     /// Stop a transaction or script that runs for this long. Other writes to its group wait for it
     #[arg(long, value_name = "DURATION", env = "CATSTORE_MAX_TRANSACTION_TIME", default_value = "10s")]
-    #[arg(value_parser = parse_duration)]
+    #[arg(value_parser = duration::parse)]
     pub max_transaction_time: Duration,
     /// How long a Redis command waits for a failover before it fails. Keep it below the timeout of the clients
     #[arg(long, value_name = "DURATION", env = "CATSTORE_COMMAND_TIMEOUT", default_value = "4s")]
@@ -228,15 +229,20 @@ impl ClientArgs {
     /// Returns the number in the cluster of a `database` that has passed [`parse_database`].
     pub fn find_database(&self, database: Option<&str>) -> Result<Option<u8>> {
         let Some(text) = database else { return Ok(None) };
-        let token = match RedisUrl::find(&self.master)? {
+        // A dry run must not need the cluster.
+        match text.parse() {
+            Ok(number) if !self.has_database_token()? => Ok(Some(number)),
+            _ => self.connect()?.find_database(text).map(Some),
+        }
+    }
+
+    /// Returns whether the token of these options is that of a database.
+    pub fn has_database_token(&self) -> Result<bool> {
+        let token = match DatabaseUrl::find(&self.master)? {
             Some(url) if url.token.is_some() => url.token,
             _ => self.token.read_token()?,
         };
-        // A dry run must not need the cluster.
-        match text.parse() {
-            Ok(number) if !token.is_some_and(|token| is_database_token(token.as_bytes())) => Ok(Some(number)),
-            _ => self.connect()?.find_database(text).map(Some),
-        }
+        Ok(token.is_some_and(|token| is_database_token(token.as_bytes())))
     }
 
     /// Like [`ClientArgs::connect`], but gives slow addresses more time to reveal a second cluster. For commands
@@ -267,7 +273,7 @@ fn connect_with(
 ) -> Result<Client> {
     let connect = |addresses: &[String], auth: &AuthArgs| configure(builder(addresses, auth)?).connect();
     let named = without_blanks(addresses);
-    if let Some(url) = RedisUrl::find(&named)? {
+    if let Some(url) = DatabaseUrl::find(&named)? {
         return configure(builder_for_url(url, auth)?).without_routing().connect();
     }
     match InstalledCluster::load() {
@@ -292,7 +298,7 @@ fn builder(addresses: &[String], auth: &AuthArgs) -> Result<ClientBuilder> {
 }
 
 /// The token in `url` takes the place of any token file, so that a command has no more rights than the application.
-fn builder_for_url(url: RedisUrl, given: &AuthArgs) -> Result<ClientBuilder> {
+fn builder_for_url(url: DatabaseUrl, given: &AuthArgs) -> Result<ClientBuilder> {
     let mut auth = given.clone();
     if url.has_tls && auth.ca.is_none() {
         auth.ca = InstalledCluster::load().ok().flatten().and_then(|installed| installed.auth.ca);
@@ -447,22 +453,18 @@ pub fn parse_name(text: &str) -> Result<String, &'static str> {
 
 /// Parses `--advertise`. A bare host name is returned unchanged; the node adds its listening port.
 fn parse_advertised(text: &str) -> Result<String> {
-    if has_port(text) {
-        parse_address(text)
-    } else {
-        Ok(text.trim_start_matches("http://").trim_end_matches('/').to_owned())
-    }
+    if has_port(text) { parse_address(text) } else { Ok(without_http(text).to_owned()) }
 }
 
 /// Returns whether an address is more than a host.
 pub fn has_port(text: &str) -> bool {
-    let text = text.trim_start_matches("http://");
+    let text = without_http(text);
     text.bytes().all(|byte| byte.is_ascii_digit()) || text.contains(':') && !text.ends_with(']')
 }
 
 /// Parses the address of another server. `port` is the default port.
 pub fn parse_peer(text: &str, port: u16) -> Result<String> {
-    let text = text.to_ascii_lowercase();
+    let text = without_http(text).to_ascii_lowercase();
     if has_port(&text) { parse_address(&text) } else { parse_address(&format!("{text}:{port}")) }
 }
 
@@ -485,13 +487,8 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
     bytes.ok_or_else(|| "expected a size such as 1000, 64MiB or 8m".to_owned())
 }
 
-/// Parses a duration such as `500ms`, `60s`, `5m`, `2h` or `1d`. A bare number is in seconds.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    http::parse_ttl(text).map(Duration::from_millis).map_err(|error| error.to_string())
-}
-
 fn parse_command_timeout(text: &str) -> Result<Duration, String> {
-    let timeout = parse_duration(text)?;
+    let timeout = duration::parse(text)?;
     (1..=60).contains(&timeout.as_secs()).then_some(timeout).ok_or_else(|| "expected 1s to 60s".to_owned())
 }
 
@@ -578,18 +575,6 @@ mod tests {
     }
 
     #[test]
-    fn parses_durations() {
-        for (text, expected) in
-            [("60s", 60_000), ("60", 60_000), ("500ms", 500), ("5m", 300_000), ("2h", 7_200_000)]
-        {
-            assert_eq!(parse_duration(text), Ok(Duration::from_millis(expected)), "{text}");
-        }
-        for text in ["", "s", "-1s", "0", "0ms", "1w", "99999999999999999999s", "999999999999999999d"] {
-            assert!(parse_duration(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
     fn guesses_content_type_from_extension_then_contents() {
         assert_eq!(guess_content_type(Path::new("Cat.JPG"), b"x"), "image/jpeg");
         assert_eq!(guess_content_type(Path::new("cat"), b"x"), "text/plain; charset=utf-8");
@@ -609,7 +594,7 @@ mod tests {
     proptest! {
         #[test]
         fn parsers_never_panic(text: String) {
-            let _ = (parse_size(&text), parse_duration(&text));
+            let _ = parse_size(&text);
         }
     }
 }

@@ -66,7 +66,7 @@ pub fn sanitize_json(json: &str) -> String {
 
 /// Returns true for characters that reorder or hide text on a terminal.
 fn is_invisible(c: char) -> bool {
-    matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
+    matches!(c, '\u{061c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{feff}')
 }
 
 fn push_hex(text: &mut String, bytes: &[u8]) {
@@ -82,6 +82,15 @@ pub fn is_text(bytes: &[u8]) -> bool {
         .is_ok_and(|text| text.chars().all(|c| !c.is_control() || matches!(c, '\n' | '\r' | '\t')))
 }
 
+/// Returns true if a terminal shows all of `bytes`, and in their order. A lone carriage return would hide the start
+/// of its line.
+pub fn is_safe_to_show(bytes: &[u8]) -> bool {
+    let is_shown = |c: char| c == '\t' || !(c.is_control() || is_invisible(c));
+    let is_safe =
+        |text: &str| text.trim_start_matches('\u{feff}').lines().all(|line| line.chars().all(is_shown));
+    std::str::from_utf8(bytes).is_ok_and(is_safe)
+}
+
 /// Formats a size, for example `1 byte`, `5 bytes` or `12.30 MiB`.
 pub fn format_bytes(count: u64) -> String {
     if count < 1024 { pluralize(count, "byte") } else { BinaryBytes(count).to_string() }
@@ -94,8 +103,8 @@ pub fn format_seconds(count: u64) -> String {
 
 /// Formats seconds in the largest unit that divides them, as options take them, for example `90d`.
 pub fn format_exact_seconds(count: u64) -> String {
-    let units = [(86_400, 'd'), (3600, 'h'), (60, 'm')];
-    let (size, unit) = units.into_iter().find(|(size, _)| count.is_multiple_of(*size)).unwrap_or((1, 's'));
+    let units = [(86_400, "d"), (3600, "h"), (60, "min")];
+    let (size, unit) = units.into_iter().find(|(size, _)| count.is_multiple_of(*size)).unwrap_or((1, "s"));
     format!("{}{unit}", count / size)
 }
 
@@ -170,6 +179,16 @@ pub fn printable(bytes: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn text_that_hides_or_reorders_itself_is_not_shown() {
+        for text in ["a\r\nb\r\n", "\u{feff}a\tb", "é\n\n"] {
+            assert!(is_safe_to_show(text.as_bytes()), "{text:?}");
+        }
+        for text in ["a\rb", "a\r", "a\u{202e}b", "a\u{2067}b", "a\u{061c}b", "a\u{9b}b", "\x1b[8m"] {
+            assert!(!is_safe_to_show(text.as_bytes()), "{text:?}");
+        }
+    }
     use proptest::prelude::*;
 
     #[test]

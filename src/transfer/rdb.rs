@@ -166,7 +166,7 @@ pub fn import(
 ) -> Result<Imported> {
     let mut file = FileReader::new(input).map_err(|error| match error {
         DecodeError::Malformed(_) => Error::new(ErrorCode::Usage, "this is not an RDB file")
-            .hint("decompress it first if it is compressed, or use `catstore restore` for a backup"),
+            .hint("unpack it first unless it is plain gzip, or use `catstore restore` for a backup"),
         error => error.into(),
     })?;
     let mut spool = tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES);

@@ -11,7 +11,7 @@ use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 use std::collections::BTreeSet;
-use std::fs::{self, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use time::{Duration, OffsetDateTime};
@@ -165,7 +165,7 @@ impl Request<'_> {
     /// Reads a file. One that does not exist is empty.
     fn read(&self, name: &str) -> Result<String> {
         let path = self.path(name);
-        match fs::read_to_string(&path) {
+        match crate::reload::read_text(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(String::new()),
             result => result.map_err(|error| read_error(&path, error)),
         }

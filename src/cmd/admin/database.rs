@@ -10,10 +10,10 @@ use crate::api::{
 };
 use crate::client::Client;
 use crate::cluster::topology::check_settings;
-use crate::cmd::options::{ClientArgs, parse_database, parse_duration, parse_size, read_error};
-use crate::cmd::redis_url::RedisUrl;
+use crate::cmd::database_url::DatabaseUrl;
+use crate::cmd::options::{ClientArgs, parse_database, parse_size, read_error};
 use crate::cmd::terminal::{output, progress, signals};
-use crate::encoding::text;
+use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::node::{OPENING_HINT, tokens};
 use crate::transfer::requests::describe_locks;
@@ -222,7 +222,7 @@ struct Limit(Option<u64>);
 
 /// Requires a unit, because `10` would reject every write, or evict every key.
 fn parse_limit(text: &str) -> Result<Limit, String> {
-    if text == "none" {
+    if text.trim().eq_ignore_ascii_case("none") {
         return Ok(Limit(None));
     }
     let bytes = parse_size(text).map_err(|_| "expected a size such as 500MiB or 10GiB")?;
@@ -233,10 +233,10 @@ fn parse_limit(text: &str) -> Result<Limit, String> {
 }
 
 fn parse_time_limit(text: &str) -> Result<Limit, String> {
-    if text == "none" {
+    if text.trim().eq_ignore_ascii_case("none") {
         return Ok(Limit(None));
     }
-    let time = parse_duration(text).map_err(|_| "expected a duration such as 500ms or 2s")?;
+    let time = duration::parse(text)?;
     Ok(Limit(Some(time.as_millis().try_into().unwrap_or(u64::MAX))))
 }
 
@@ -295,7 +295,7 @@ impl CommonArgs {
     fn print_token(&self, client: &Client, contact: String, mut issued: IssuedToken) -> Result<()> {
         if !issued.is_address_shared {
             // The request went to a master, whichever address the operator gave.
-            let mut address = RedisUrl::parse(&issued.url)?.address;
+            let mut address = DatabaseUrl::parse(&issued.url)?.address;
             if self.client.has_address() {
                 issued.url = issued.url.replace(&format!("@{address}"), &format!("@{contact}"));
                 address = contact;
@@ -451,7 +451,7 @@ fn read_tokens(path: &Path) -> Result<Vec<DeclaredToken>> {
         return Err(Error::new(ErrorCode::Usage, "--tokens takes the name of a file, not a token")
             .hint("put the token into a file, or pipe it to --tokens /dev/stdin"));
     }
-    let text = std::fs::read_to_string(path).map_err(|error| read_error(path, error))?;
+    let text = crate::reload::read_text(path).map_err(|error| read_error(path, error))?;
     tokens::parse_declared(&text).map_err(|error| error.context(&path.to_string_lossy()))
 }
 

@@ -6,8 +6,8 @@ use super::{member, status};
 use crate::api::{ClusterView, GroupState, MasterStatus, NodeState, Problem, PromoteReply, RecoverRequest};
 use crate::backoff::Backoff;
 use crate::client::{Client, parse_address};
+use crate::cmd::database_url::DatabaseUrl;
 use crate::cmd::options::{AuthArgs, ClientArgs, connect, parse_database};
-use crate::cmd::redis_url::RedisUrl;
 use crate::cmd::terminal::{output, progress};
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
@@ -155,7 +155,7 @@ fn select_master(addresses: &[String], masters: &[String]) -> Result<String> {
     match (masters, addresses) {
         ([only], _) => Ok(only.clone()),
         (_, [address]) => {
-            RedisUrl::find(addresses)?.map_or_else(|| parse_address(address), |url| Ok(url.address))
+            DatabaseUrl::find(addresses)?.map_or_else(|| parse_address(address), |url| Ok(url.address))
         }
         _ => Err(Error::new(ErrorCode::Usage, format!("this cluster has {} masters", masters.len()))
             .hint(format!("pass --master with one of: {}", masters.join(", ")))),

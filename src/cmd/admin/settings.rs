@@ -2,9 +2,9 @@
 
 use crate::api::ClusterSettings;
 use crate::cluster::topology::{MAX_REPLICAS, MIN_DEAD_AFTER_MS};
-use crate::cmd::options::{ClientArgs, parse_duration, parse_size};
+use crate::cmd::options::{ClientArgs, parse_size};
 use crate::cmd::terminal::output;
-use crate::encoding::text;
+use crate::encoding::{duration, text};
 use crate::error::Result;
 use std::time::Duration;
 
@@ -62,18 +62,17 @@ impl Args {
 /// Parses `--dead-after` into milliseconds.
 fn parse_dead_after(text: &str) -> Result<u64, String> {
     const MIN: Duration = Duration::from_millis(MIN_DEAD_AFTER_MS);
-    match parse_duration(text) {
-        Ok(duration) if duration >= MIN => Ok(duration.as_millis() as u64),
-        _ => Err(format!("expected a time of at least {MIN:?}, such as 10m")),
-    }
+    let duration = duration::parse(text)?;
+    if duration < MIN { Err(format!("expected at least {MIN:?}")) } else { Ok(duration.as_millis() as u64) }
 }
 
 /// Parses `--move-rate` into bytes per second, or 0 for `auto`.
 fn parse_move_rate(text: &str) -> Result<u64, String> {
+    let text = text.trim().to_ascii_lowercase();
     if text == "auto" {
         return Ok(0);
     }
-    match parse_size(text)? {
+    match parse_size(text.trim_end_matches("/s"))? {
         0 => Err("expected at least 1; `catstore settings --rebalance off` stops automatic moves".to_owned()),
         rate => Ok(rate as u64),
     }

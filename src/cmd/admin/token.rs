@@ -181,7 +181,12 @@ fn parse_shared_name(name: &str) -> Result<String, &'static str> {
 /// Writes or appends `lines` to a file and syncs it. An existing file keeps its owner and its group, but a secret
 /// that every user could read becomes private.
 pub(super) fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
-    let lacks_newline = should_append && fs::read(path).is_ok_and(|text| !text.ends_with(b"\n"));
+    let earlier = if should_append { fs::read(path).unwrap_or_default() } else { Vec::new() };
+    if earlier.starts_with(b"\xff\xfe") || earlier.starts_with(b"\xfe\xff") {
+        let detail = format!("cannot add to {}, which is in UTF-16", path.display());
+        return Err(Error::new(ErrorCode::Usage, detail).hint("save it as UTF-8"));
+    }
+    let lacks_newline = earlier.last().is_some_and(|last| *last != b'\n');
     let lines = if lacks_newline { &format!("\n{lines}") } else { lines };
     let file = OpenOptions::new()
         .write(true)

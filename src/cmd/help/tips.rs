@@ -24,10 +24,7 @@ const SERVER_OPTIONS: [&str; 7] = ["--address", "--endpoints", "--host", "--port
 pub fn improve(mut error: clap::Error) -> clap::Error {
     match error.kind() {
         ErrorKind::InvalidSubcommand => suggest_subcommand(&mut error),
-        ErrorKind::UnknownArgument => {
-            suggest_master_option(&mut error);
-            suggest_settings(&mut error);
-        }
+        ErrorKind::UnknownArgument => suggest_master_option(&mut error),
         _ => {}
     }
     error
@@ -92,19 +89,6 @@ fn suggest_master_option(error: &mut clap::Error) {
     });
     if is_server_option && is_client {
         let tip = "to select a node, use '--master HOST:PORT'";
-        error.remove(ContextKind::SuggestedArg);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
-}
-
-/// If `error` reports an option of `catstore settings` that was given to a node, adds a tip about that command.
-fn suggest_settings(error: &mut clap::Error) {
-    let Some(ContextValue::String(option)) = error.get(ContextKind::InvalidArg) else { return };
-    let name = option.trim_start_matches("--").trim_start_matches("no-");
-    let is_setting = ["replicas", "dead-after", "rebalance", "move-rate"].contains(&name);
-    let is_node = std::env::args_os().nth(1).is_some_and(|word| word == "server" || word == "master");
-    if is_setting && is_node {
-        let tip = format!("this applies to the whole cluster; use 'catstore settings --{name}' once it runs");
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }

@@ -129,12 +129,15 @@ impl Args {
         if metadata.size <= MAX_BUFFERED_BYTES {
             download.copy_to(&mut value)?;
         }
-        if metadata.size > MAX_BUFFERED_BYTES || !text::is_text(&value) {
+        if metadata.size > MAX_BUFFERED_BYTES || !text::is_safe_to_show(&value) {
             let key = text::escape(arg_bytes(&self.key));
             let size = text::format_bytes(metadata.size);
             return Err(Error::new(
                 ErrorCode::Usage,
-                format!("the value of {key} is binary or too large for a terminal ({size})"),
+                format!(
+                    "the value of {key} is binary, has control characters, \
+                     or is too large for a terminal ({size})"
+                ),
             )
             .hint("use -o FILE, or redirect the output"));
         }

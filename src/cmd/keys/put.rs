@@ -5,11 +5,9 @@ use super::get::key_not_found;
 use crate::api::Condition;
 use crate::api::slots::stored_key;
 use crate::client::{Client, PutOptions, ReadSeek};
-use crate::cmd::options::{
-    ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type, parse_duration,
-};
+use crate::cmd::options::{ClientArgs, DatabaseArgs, SNIFF_LEN, arg_bytes, guess_content_type};
 use crate::cmd::terminal::{output, progress};
-use crate::encoding::text;
+use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, ErrorOutcome, Result};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
@@ -47,9 +45,6 @@ pub struct FileArgs {
     /// File or pipe to upload
     #[arg(value_name = "PATH")]
     path: PathBuf,
-    /// Has no effect: an interrupted upload always resumes, if the cluster still has it
-    #[arg(long = "resume")]
-    _resume: bool,
     #[command(flatten)]
     condition: ConditionArgs,
     #[command(flatten)]
@@ -68,7 +63,7 @@ struct ConditionArgs {
     #[arg(long, value_name = "V")]
     if_version: Option<u64>,
     /// Expire the key after this duration, such as 60s, 5m, 2h or 1d
-    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     ttl: Option<Duration>,
 }
 

@@ -3,8 +3,9 @@
 use super::demo;
 use crate::client::parse_address;
 use crate::cluster::topology::DEFAULT_GROUP;
-use crate::cmd::options::{NodeArgs, masters_or_default, parse_duration, parse_name, parse_peer, parse_size};
+use crate::cmd::options::{NodeArgs, masters_or_default, parse_name, parse_peer, parse_size};
 use crate::cmd::terminal::output;
+use crate::encoding::duration;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::MAX_VALUE_SIZE;
 use crate::node::{
@@ -151,7 +152,7 @@ struct StoreArgs {
     reserve: Option<usize>,
     /// Retain changes for this long, so that watchers can resume
     #[arg(long, value_name = "DURATION", env = "CATSTORE_WATCH_HISTORY", default_value = "5m")]
-    #[arg(value_parser = parse_duration)]
+    #[arg(value_parser = duration::parse)]
     watch_history: Duration,
     /// Answer the discovery commands of Redis Sentinel on this port, usually 26379
     #[arg(long, value_name = "PORT", env = "CATSTORE_SENTINEL_PORT")]
@@ -226,7 +227,9 @@ impl ServerArgs {
         let port = self.node.port_option.unwrap_or(self.port);
         let peers = parse_peers(&self.peers, port)?;
         if peers.iter().any(|peer| !is_local(peer)) {
-            self.node.host.get_or_insert_with(|| "0.0.0.0".to_owned());
+            self.node.host.get_or_insert_with(|| "::".to_owned());
+        } else if peers.iter().any(|peer| peer.starts_with('[')) {
+            self.node.host.get_or_insert_with(|| "::1".to_owned());
         }
         let mut node = self.node.node_options("server", port)?;
         if peers.is_empty() {

@@ -5,13 +5,13 @@ use super::destination::family;
 use crate::access::Databases;
 use crate::cmd::exit;
 use crate::cmd::keys::get;
-use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress, signals};
-use crate::encoding::text;
+use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::{Dialect, Trailers};
 use crate::system::{lower_thread_priority, service_manager};
-use crate::transfer::backup::{Archive, Backup, Format};
+use crate::transfer::backup::{Archive, Backup, Format, Totals};
 use crate::transfer::libraries::owner_for;
 use crate::transfer::rdb::{LibraryChoice, RdbFile, SPOOL_MEMORY_BYTES};
 use crate::transfer::repository::archiver;
@@ -70,7 +70,8 @@ enum Verb {
 /// Arguments of `catstore export`.
 #[derive(Debug, clap::Args)]
 pub struct ExportArgs {
-    /// RDB file to write; an existing file is replaced atomically. Use `-` for standard output
+    /// RDB file to write, compressed if the name ends in .gz; an existing file is replaced atomically. Use `-` for
+    /// standard output
     #[arg(value_name = "FILE")]
     file: PathBuf,
     /// Export only this database, which is number 0 in the file, and its sub-databases [default: all of them]
@@ -108,15 +109,8 @@ impl Args {
             return Err(Error::new(ErrorCode::Usage, format!("{} is not a file", path.display()))
                 .hint("name the archive, or add --follow for a continuous backup"));
         }
-        let extension = self.file.as_deref().and_then(Path::extension).unwrap_or_default();
-        let compresses = ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known));
-        let keys = Keys {
-            client: &self.client,
-            prefix: arg_bytes(&self.prefix),
-            databases: Databases::ALL,
-            compresses,
-        };
-        keys.save(Archive::default(), self.file.as_deref())
+        let keys = Keys { client: &self.client, prefix: arg_bytes(&self.prefix), databases: Databases::ALL };
+        keys.save(Archive::default(), self.file.as_deref()).map(drop)
     }
 
     fn follow(&self, repository: &Path) -> Result<()> {
@@ -169,11 +163,16 @@ fn exit_if_stopping_hangs(stop: Arc<AtomicBool>) -> Result<()> {
     spawned.map(drop).map_err(|error| Error::new(ErrorCode::Io, "cannot start a thread").cause(error))
 }
 
-/// Requires a unit, because `7` would delete all but seven seconds.
+/// Requires a clear unit, because `7` would delete all but seven seconds, and `6m` all but six minutes.
 fn parse_keep(text: &str) -> Result<Duration, String> {
-    let keep =
-        parse_duration(text).ok().filter(|keep| *keep >= MIN_KEEP && text.ends_with(char::is_alphabetic));
-    keep.ok_or_else(|| format!("expected a time with its unit, such as 7d or 12h, and at least {MIN_KEEP:?}"))
+    if duration::units(text).any(|unit| unit.eq_ignore_ascii_case("m")) {
+        return Err(duration::AMBIGUOUS_UNIT.to_owned());
+    }
+    if duration::units(text).next().is_none() {
+        return Err("expected a time with its unit, such as 7d or 12h".to_owned());
+    }
+    let keep = duration::parse(text)?;
+    if keep < MIN_KEEP { Err(format!("expected at least {MIN_KEEP:?}")) } else { Ok(keep) }
 }
 
 impl ExportArgs {
@@ -193,8 +192,38 @@ impl ExportArgs {
         });
         let spool = tempfile::spooled_tempfile(SPOOL_MEMORY_BYTES);
         let format = RdbFile::new((dialect, trailers), numbering, libraries, spool);
-        Keys { client: &self.client, prefix: &[], databases: numbering.databases(), compresses: false }
-            .save(format, Some(&self.file))
+        let keys = Keys { client: &self.client, prefix: &[], databases: numbering.databases() };
+        let totals = keys.save(format, Some(&self.file))?;
+
+        // A script has been given its options, but cannot know that a field has got a TTL since.
+        let readers = describe_readers(dialect, trailers, totals.has_field_ttls);
+        if totals.has_field_ttls && !self.valkey {
+            output::eprint_line(readers);
+        } else {
+            output::eprint_if_terminal(readers);
+        }
+        Ok(())
+    }
+}
+
+/// Names the oldest servers that load an exported file.
+fn describe_readers(dialect: Dialect, trailers: Option<Trailers>, has_field_ttls: bool) -> String {
+    let (redis, valkey) = match (trailers, dialect, has_field_ttls) {
+        (Some(Trailers::Current), ..) => ("8.8", "9.1"),
+        (_, Dialect::Redis, false) => ("7.0", "7.2"),
+        _ => ("7.4", "9.0"),
+    };
+    let later = if trailers == Some(Trailers::Older) {
+        "and later, before Redis 8.8 and Valkey 9.1"
+    } else {
+        "and later"
+    };
+    match (dialect, has_field_ttls) {
+        (Dialect::Valkey, _) => format!("the file loads in Valkey {valkey} {later}"),
+        (Dialect::Redis, false) => format!("the file loads in Redis {redis}, Valkey {valkey} {later}"),
+        (Dialect::Redis, true) => format!(
+            "hash fields have TTLs, so the file loads only in Redis {redis} {later}; for Valkey {valkey}, add --valkey"
+        ),
     }
 }
 
@@ -203,11 +232,10 @@ struct Keys<'a> {
     client: &'a ClientArgs,
     prefix: &'a [u8],
     databases: Databases,
-    compresses: bool,
 }
 
 impl Keys<'_> {
-    fn save(&self, format: impl Format, path: Option<&Path>) -> Result<()> {
+    fn save(&self, format: impl Format, path: Option<&Path>) -> Result<Totals> {
         let Some(path) = path.filter(|path| *path != "-" && *path != "/dev/stdout") else {
             if output::is_terminal() {
                 return Err(Error::new(ErrorCode::Usage, "refusing to write an archive to a terminal")
@@ -215,21 +243,25 @@ impl Keys<'_> {
             }
             output::restrict_redirected_stdout();
             let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(write_error("standard output"))?;
-            return self.write(format, stdout.into(), false, "standard output").map(drop);
+            return self.write(format, stdout.into(), None).map(|(_, totals)| totals);
         };
         let name = path.display().to_string();
         let target = get::replaceable_target(path)?;
         let target = target.ok_or_else(|| write_error(&name)(io::Error::other("not a regular file")))?;
         let (file, temp_path) = get::create_sibling_temp_file(&target, 0o600).map_err(write_error(&name))?;
         signals::remove_on_signal(&temp_path)?;
-        let file = self.write(format, file, true, &name)?;
+        let (file, totals) = self.write(format, file, Some(path))?;
         file.sync_all().map_err(write_error(&name))?;
         temp_path.persist(&target).map_err(|error| write_error(&name)(error.error))?;
         let dir = File::open(target.parent().unwrap_or(&target));
-        dir.and_then(|dir| dir.sync_all()).map_err(write_error(&name))
+        dir.and_then(|dir| dir.sync_all()).map_err(write_error(&name))?;
+        Ok(totals)
     }
 
-    fn write(&self, format: impl Format, file: File, can_truncate: bool, name: &str) -> Result<File> {
+    /// Writes to `file`, which is going to be named `path`, or else is standard output.
+    fn write(&self, format: impl Format, file: File, path: Option<&Path>) -> Result<(File, Totals)> {
+        let name = &path.map_or_else(|| "standard output".to_owned(), |path| path.display().to_string());
+        let extension = path.and_then(Path::extension).unwrap_or_default();
         let client = &self.client.connect_patiently()?;
         if client.cached_view().awaits_restore {
             let detail = "the cluster has not been opened, so its backup would not have your data";
@@ -240,18 +272,36 @@ impl Keys<'_> {
             client,
             prefix: self.prefix,
             databases: self.databases,
-            compresses: self.compresses,
+            compresses: ["gz", "tgz"].iter().any(|known| extension.eq_ignore_ascii_case(known)),
             name,
             progress: progress::bytes_bar,
         };
-        let (file, totals) = backup.write(format, file, can_truncate)?;
+        let (file, totals) = backup.write(format, file, path.is_some())?;
         let keys = text::pluralize(totals.keys, "key");
         let bytes = text::format_bytes(totals.bytes);
         output::eprint_if_terminal(format!("{name}: {keys}, {bytes}"));
-        Ok(file)
+        Ok((file, totals))
     }
 }
 
 fn write_error(name: &str) -> impl Fn(io::Error) -> Error {
     get::write_error(Path::new(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_needs_a_unit_with_one_meaning() {
+        for (text, seconds) in [("30D", 30 * 86_400), ("2w", 14 * 86_400), ("30min", 1800)] {
+            assert_eq!(parse_keep(text), Ok(Duration::from_secs(seconds)), "{text}");
+            assert_eq!(parse_keep(&text::format_exact_seconds(seconds)), parse_keep(text));
+        }
+        for (text, cause) in
+            [("6m", "month"), ("6 M", "month"), ("1d 6m", "month"), ("7", "unit"), ("1s", "least")]
+        {
+            assert!(parse_keep(text).unwrap_err().contains(cause), "{text}");
+        }
+    }
 }

@@ -124,10 +124,8 @@ impl SourceTls {
     /// Returns the server at `url`, with these options and the password from the environment.
     fn source(&self, url: &str) -> Result<RedisServer> {
         let identity = self.source_cert.as_deref().zip(self.source_key.as_deref());
-        let mut source = RedisServer::parse(url, &self.source_ca, identity)?;
         let variable = std::env::var_os(PASSWORD_VARIABLE).filter(|password| !password.is_empty());
-        source.password = source.password.or(variable.map(|password| arg_bytes(&password).to_vec()));
-        Ok(source)
+        RedisServer::parse(url, variable.as_deref().map(arg_bytes), &self.source_ca, identity)
     }
 }
 
@@ -140,7 +138,15 @@ impl fmt::Debug for Args {
 
 impl Args {
     /// Runs the import or its subcommand, and prints the result.
-    pub fn run(self) -> Result<()> {
+    pub fn run(mut self) -> Result<()> {
+        // For the token of a database, that database is number 0.
+        if self.verb.is_none()
+            && self.into_db.is_none()
+            && !self.dry_run
+            && self.client.has_database_token()?
+        {
+            self.into_db = Some("0".to_owned());
+        }
         let source = self.source.as_deref().unwrap_or_default();
         match &self.verb {
             Some(Verb::CutOver(args)) => args.run(),

@@ -9,9 +9,9 @@ use crate::client::Client;
 use crate::clock::wall_clock_ms;
 use crate::cluster::topology::SavedDatabases;
 use crate::cmd::admin::rebalance::find_group;
-use crate::cmd::options::{ClientArgs, arg_bytes, parse_database, parse_duration};
+use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
-use crate::encoding::text;
+use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::archive_file::ArchiveFile;
 use crate::transfer::repository::catalog::{Catalog, LATEST};
@@ -20,13 +20,12 @@ use crate::transfer::repository::restore::Moment;
 use crate::transfer::repository::window::Reader;
 use crate::transfer::repository::{archiver, branches, recent};
 use crate::transfer::restore::{Action, BackupReader, RestoreOptions, Restored, Sink};
+use chrono::{DateTime, FixedOffset};
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 /// Arguments of `catstore restore`.
 #[derive(Debug, clap::Args)]
@@ -397,22 +396,21 @@ fn report(name: &str, summary: &str, restored: &Restored) -> Result<()> {
     printed
 }
 
-/// Parses a time as in RFC 3339, or one such as `5m ago`, into Unix milliseconds.
+/// Parses a time with its zone, or one such as `5m ago`, into Unix milliseconds.
 pub(super) fn parse_moment(text: &str) -> Result<u64, String> {
-    if text == "now" {
+    let text = text.trim();
+    let lower_case = text.to_ascii_lowercase();
+    if lower_case == "now" {
         return Ok(wall_clock_ms());
     }
-    let millis = match text.strip_suffix("ago") {
-        Some(age) => {
-            parse_duration(age.trim()).ok().map(|age| wall_clock_ms().saturating_sub(age.as_millis() as u64))
-        }
-        None => {
-            let time = OffsetDateTime::parse(text, &Rfc3339).ok();
-            time.and_then(|time| u64::try_from(time.unix_timestamp_nanos() / 1_000_000).ok())
-        }
-    };
-    millis.ok_or_else(|| {
-        "expected a time with its zone, such as 2027-01-31T12:00:00Z, or one such as '5m ago'".to_owned()
+    if let Some(age) = lower_case.strip_suffix("ago") {
+        return Ok(wall_clock_ms().saturating_sub(duration::parse(&text[..age.len()])?.as_millis() as u64));
+    }
+    let time = text.parse::<DateTime<FixedOffset>>().ok();
+    time.and_then(|time| u64::try_from(time.timestamp_millis()).ok()).ok_or_else(|| {
+        "expected a time with its seconds and its zone, such as 2027-01-31T12:00:00Z, \
+         or one such as '5m ago'"
+            .to_owned()
     })
 }
 
@@ -454,4 +452,25 @@ fn has_other_numbers(
         let generation = view.databases.get(&number).map(|settings| settings.policy.generation);
         generation != Some(saved.of(number).policy.generation)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moment_may_have_any_spelling_that_names_its_zone() {
+        for text in [
+            "1970-01-01T01:00:00Z",
+            "1970-01-01 01:00:00 UTC",
+            "1970-01-01 01:00:00 +0000",
+            "1970-01-01T02:00:00.000+01:00",
+            " 1970-01-01t01:00:00z\r",
+        ] {
+            assert_eq!(parse_moment(text), Ok(3_600_000), "{text}");
+        }
+        assert!(parse_moment("1970-01-01 01:00:00").unwrap_err().contains("zone"));
+        assert!(parse_moment("2M ago").unwrap_err().contains("months"));
+        assert!(parse_moment("2 Hours AGO").unwrap() < parse_moment("1h ago").unwrap());
+    }
 }

@@ -37,4 +37,4 @@ mod watch;
 pub use batch::{ParsedBatch, parse as parse_batch};
 pub(super) use error::raw_response;
 pub(super) use handler::{Handler, on_connect};
-pub use params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, content_type_of_path, parse_ttl};
+pub use params::{DEFAULT_CONTENT_TYPE, TEXT_CONTENT_TYPE, content_type_of_path};

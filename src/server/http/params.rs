@@ -3,6 +3,7 @@
 use crate::access::{Caller, Numbering};
 use crate::api::check_database_name;
 use crate::api::slots::{DATABASE_COUNT, database_prefix};
+use crate::encoding::duration;
 use crate::encoding::percent;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::Key;
@@ -55,27 +56,16 @@ pub fn content_type_of_path(path: &Path) -> String {
     }
 }
 
-/// Parses a time to live such as `500ms`, `60s`, `5m`, `2h` or `1d` into milliseconds. A plain number means seconds.
+/// Parses a time to live, which is a [`duration`], into milliseconds.
 ///
 /// # Errors
 ///
 /// [`ErrorCode::BadRequest`] if it is malformed, zero or above [`MAX_TTL_MS`].
 pub fn parse_ttl(text: &str) -> Result<u64> {
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = text.split_at(digits);
-    let factor = match unit {
-        "ms" => Some(1),
-        "" | "s" => Some(1000),
-        "m" => Some(60 * 1000),
-        "h" => Some(3600 * 1000),
-        "d" => Some(24 * 3600 * 1000),
-        _ => None,
-    };
-    let milliseconds = factor.and_then(|factor| number.parse::<u64>().ok()?.checked_mul(factor));
-    milliseconds.filter(|ttl| (1..=MAX_TTL_MS).contains(ttl)).ok_or_else(|| {
-        bad_request(format!("invalid TTL `{}`", excerpt(text.as_bytes())))
-            .hint("use a duration from 1ms to 36500d, such as 500ms, 60s, 5m, 2h or 1d")
-    })
+    const _: () = assert!(duration::MAX.as_millis() == MAX_TTL_MS as u128);
+    let ttl = duration::parse(text)
+        .map_err(|reason| bad_request(format!("invalid TTL `{}`", excerpt(text.as_bytes()))).hint(reason))?;
+    Ok(ttl.as_millis() as u64)
 }
 
 /// The Redis database that the keys of a request and of its response are relative to (`?db=N`). In database 0, they are
@@ -223,7 +213,7 @@ mod tests {
         for (text, milliseconds) in table {
             assert_eq!(parse_ttl(text).unwrap(), milliseconds, "{text}");
         }
-        for bad in ["", "0", "0s", "s", "-1", "1.5s", "1 s", "99999999999999999999", "36501d", "1w", "１s"] {
+        for bad in ["", "0", "0s", "s", "-1", "6M", "99999999999999999999", "36501d", "１s"] {
             assert_eq!(parse_ttl(bad).unwrap_err().code(), ErrorCode::BadRequest, "{bad}");
         }
         assert!(parse_ttl("18446744073709551615d").is_err());

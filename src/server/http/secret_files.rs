@@ -6,7 +6,7 @@
 
 use crate::node::is_data_dir;
 use crate::node::tokens::looks_like_token_file;
-use memchr::memmem;
+use crate::reload::decode_text;
 use rustls::pki_types::PrivateKeyDer;
 use std::fs::{self, File};
 use std::io::{self, Read as _, Seek as _};
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// How many bytes at the start of a file are searched for secrets.
 const SCAN_LEN: u64 = 1 << 20;
 /// Text that occurs in PEM, OpenSSH, PGP and PuTTY private keys.
-const KEY_MARKERS: [&[u8]; 3] = [b"PRIVATE KEY-----", b"PRIVATE KEY BLOCK-----", b"PuTTY-User-Key-File-"];
+const KEY_MARKERS: [&str; 3] = ["PRIVATE KEY-----", "PRIVATE KEY BLOCK-----", "PuTTY-User-Key-File-"];
 /// File extensions of key stores, which are detected by name rather than by content.
 const KEY_STORE_EXTENSIONS: [&str; 3] = ["p12", "pfx", "jks"];
 
@@ -45,20 +45,19 @@ pub fn reason_to_reject(
     let mut start = Vec::new();
     file.take(SCAN_LEN).read_to_end(&mut start)?;
     file.rewind()?;
-    if is_private_key(path, &start) {
+    let text = decode_text(&start);
+    if is_private_key(path, &start, &text) {
         return Ok(Some("it contains a private key"));
     }
-    if token_files.iter().any(|own| is_same_file(own))
-        || str::from_utf8(&start).is_ok_and(looks_like_token_file)
-    {
+    if token_files.iter().any(|own| is_same_file(own)) || looks_like_token_file(&text) {
         return Ok(Some("it looks like a token file"));
     }
     Ok(None)
 }
 
-fn is_private_key(path: &Path, start: &[u8]) -> bool {
+fn is_private_key(path: &Path, start: &[u8], text: &str) -> bool {
     let extension = path.extension().unwrap_or_default();
     KEY_STORE_EXTENSIONS.iter().any(|known| extension.eq_ignore_ascii_case(known))
-        || KEY_MARKERS.iter().any(|marker| memmem::find(start, marker).is_some())
+        || KEY_MARKERS.iter().any(|marker| text.contains(marker))
         || PrivateKeyDer::try_from(start).is_ok()
 }

@@ -12,7 +12,7 @@ use crate::router::{DEFAULT_TIMEOUT, Options};
 use crate::transfer::backup::{self, Snapshots};
 use crate::transfer::rdb::{LibraryChoice, RdbFile, SPOOL_MEMORY_BYTES};
 use bytes::Bytes;
-use std::cell::Cell;
+use parking_lot::Mutex;
 use std::io::{self, BufWriter, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::sync::Arc;
@@ -68,7 +68,7 @@ fn write_file(
     let runtime = Builder::new_current_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Error::new(ErrorCode::Io, "cannot start the export").cause(error))?;
-    let leaders = Leaders { node, runtime, sender, caller, memory: Cell::new(None) };
+    let leaders = Leaders { node, runtime, sender, caller, memory: Mutex::new(None) };
     let slots = caller.databases().slots();
     let libraries = match LibraryOwner::of(caller) {
         LibraryOwner::Cluster if !only_functions => LibraryChoice::All,
@@ -89,7 +89,7 @@ struct Leaders<'a> {
     sender: &'a mpsc::Sender<Piece>,
     caller: &'a Caller,
     /// Covers the batch that was read last.
-    memory: Cell<Option<Reservation>>,
+    memory: Mutex<Option<Reservation>>,
 }
 
 impl Leaders<'_> {
@@ -123,15 +123,21 @@ impl Snapshots for Leaders<'_> {
 
     fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes> {
         self.check_wanted()?;
-        self.memory.set(None);
+        *self.memory.lock() = None;
         let request = AdminRequest::ReadBackup { id: snapshot.id, position };
         let AdminResponse::Bytes(batch) = self.send(Some(&snapshot.node), request)? else {
             return Err(unexpected_reply());
         };
         let mut memory = pools::REPLIES.empty(self.caller.tenant());
         memory.grow_or_overdraw(COPIES_OF_BATCH * batch.len())?;
-        self.memory.set(Some(memory));
+        *self.memory.lock() = Some(memory);
         Ok(batch.0)
+    }
+
+    /// Leaves the last batch charged, because that is still being written.
+    fn touch(&self, snapshot: &BackupView, request: Vec<u8>) -> Result<()> {
+        self.send(Some(&snapshot.node), AdminRequest::ReadBackup { id: snapshot.id, position: request })
+            .map(drop)
     }
 
     fn release(&self, snapshot: &BackupView) {

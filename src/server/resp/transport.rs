@@ -259,6 +259,11 @@ impl Transport {
         Ok(())
     }
 
+    /// Keeps the kernel from taking a client that pauses a download for one that has gone.
+    pub(super) fn expect_slow_reader(&mut self) -> io::Result<()> {
+        crate::system::set_user_timeout(self.socket.tcp(), crate::router::DOWNLOAD_TIMEOUT_MS)
+    }
+
     async fn write_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         for slice in bytes.chunks(OUTPUT_HIGH_WATER) {
             self.output.extend_from_slice(slice);

@@ -76,6 +76,7 @@ pub struct Totals {
     pub keys: u64,
     /// The approximate size of the values.
     pub bytes: u64,
+    pub has_field_ttls: bool,
 }
 
 /// A file that is being written.
@@ -206,6 +207,7 @@ impl Backup<'_> {
             bar.inc(size);
             to.totals.keys += u64::from(fragment.is_last);
             to.totals.bytes += size;
+            to.totals.has_field_ttls |= fragment.has_field_ttls;
             to.format.write(&mut to.out, fragment, expires_at_ms).map_err(|error| self.write_error(error))
         })
     }
@@ -235,16 +237,19 @@ pub fn stream(
         let (_, snapshot) = take_snapshot(source, &missing)?;
         snapshots += 1;
         let mut has_written = false;
-        let mut read = read_catalogs(source, &snapshot, selected, &missing, |owner, catalog| {
-            has_written = true;
-            format.write_libraries(out, owner, catalog).map_err(write_error)
-        });
-        if with_keys && read.is_ok() {
-            read = read_group(source, &snapshot, &missing, &[], |fragment, expires_at_ms| {
+        let read = while_held(source, &snapshot, || {
+            let slots = read_catalogs(source, &snapshot, selected, &missing, |owner, catalog| {
+                has_written = true;
+                format.write_libraries(out, owner, catalog).map_err(write_error)
+            })?;
+            if !with_keys {
+                return Ok(slots);
+            }
+            read_group(source, &snapshot, &missing, &[], |fragment, expires_at_ms| {
                 has_written = true;
                 format.write(out, fragment, expires_at_ms).map_err(write_error)
-            });
-        }
+            })
+        });
         source.release(&snapshot);
         match read {
             Ok(slots) => {

@@ -22,13 +22,17 @@ pub(super) const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Access to the snapshots that leaders hold for backups. The methods block.
-pub trait Snapshots {
+pub trait Snapshots: Sync {
     /// Returns the group that owns `slot`, according to cached routes.
     fn owner(&self, slot: u16) -> Option<u32>;
     /// Makes the leader of `group` hold a snapshot.
     fn hold(&self, group: u32) -> Result<BackupView>;
     /// Takes an encoded [`ExportRequest`], and returns the encoded reply.
     fn read(&self, snapshot: &BackupView, position: Vec<u8>) -> Result<Bytes>;
+    /// Like [`Snapshots::read`], for a request whose reply is not needed. It may run during a read.
+    fn touch(&self, snapshot: &BackupView, request: Vec<u8>) -> Result<()> {
+        self.read(snapshot, request).map(drop)
+    }
     /// Releases a snapshot. If this fails, it expires.
     fn release(&self, snapshot: &BackupView);
 }
@@ -54,16 +58,18 @@ impl Snapshots for Client {
 /// Runs `work`, and keeps `snapshot` from expiring meanwhile. A pipe or a bucket can block for longer than
 /// its lifetime.
 pub(in crate::transfer) fn while_held<T>(
-    client: &Client,
+    source: &dyn Snapshots,
     snapshot: &BackupView,
     work: impl FnOnce() -> T,
 ) -> T {
     std::thread::scope(|scope| {
         let (_is_working, has_ended) = mpsc::channel::<()>();
-        scope.spawn(move || {
+        // If the snapshot is lost, or this thread cannot start and it expires, `work` notices.
+        let _ = std::thread::Builder::new().spawn_scoped(scope, move || {
+            let request =
+                codec::encode(&ExportRequest::Nothing).expect("postcard can represent a unit variant");
             while has_ended.recv_timeout(SNAPSHOT_LIFETIME / 4) == Err(RecvTimeoutError::Timeout) {
-                // If the snapshot is lost, `work` notices.
-                let _ = fetch::<()>(client, snapshot, &ExportRequest::Nothing);
+                let _ = source.touch(snapshot, request.clone());
             }
         });
         work()

@@ -9,6 +9,7 @@ use crate::access::Databases;
 use crate::client::Client;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::{TransactionLimits, parse_replicated};
+use crate::transfer::gzip;
 use crate::transfer::loader::Loader;
 use crate::transfer::lock;
 use crate::transfer::overlap::OverlapFinder;
@@ -78,7 +79,8 @@ impl Files {
         Ok(Files { inputs: vec![Input::new(file)?], is_directory: false })
     }
 
-    /// Opens a file or a directory, or standard input for `-`. A pipe is copied to a temporary file.
+    /// Opens a file or a directory, or standard input for `-`. A pipe is copied to a temporary file, and
+    /// gzip is decompressed into one.
     pub fn open(path: &str) -> Result<Files> {
         let opened = if path == "-" {
             io::stdin().as_fd().try_clone_to_owned().map(File::from)
@@ -93,10 +95,20 @@ impl Files {
         if [".base.aof", ".incr.aof", ".manifest"].iter().any(|suffix| path.ends_with(suffix)) {
             return Err(part_of_directory());
         }
-        if metadata.is_file() {
-            return Files::of_snapshot(file);
-        }
-        Files::of_snapshot(TempFile::copy_of(file).map_err(|error| cannot_keep("the input", error))?)
+        let mut start = Vec::new();
+        (&file).take(gzip::MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
+        let input = start.as_slice().chain(&file);
+        let copy = match (start == gzip::MAGIC, metadata.is_file()) {
+            (true, _) => TempFile::copy_of(gzip::Decoder::new(input)),
+            (false, false) => TempFile::copy_of(input),
+            (false, true) => return Files::of_snapshot(file),
+        };
+        Files::of_snapshot(copy.map_err(|error| match error.kind() {
+            io::ErrorKind::InvalidData => {
+                Error::new(ErrorCode::Corrupt, format!("nothing was imported: {error}"))
+            }
+            _ => cannot_keep("the input", error),
+        })?)
     }
 
     /// Imports the files, or only checks them if there is no `client`.

@@ -2,9 +2,11 @@
 
 use super::certificates::SourceVerifier;
 use super::connection::{Connection, IO_TIMEOUT, Reply};
+use crate::client::parse_address;
+use crate::encoding::redis_url::RedisUrl;
 use crate::error::{Error, ErrorCode, Result};
+use crate::reload::read_text;
 use crate::tls::{CaBundle, crypto_provider};
-use percent_encoding::percent_decode_str;
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -29,42 +31,24 @@ pub struct RedisServer {
 }
 
 impl RedisServer {
-    /// Parses a URL. If it asks for TLS, `ca` is read, and the certificate and the key of the `identity`. Errors never
-    /// include `url`, because it may contain a password.
-    pub fn parse(url: &str, ca: &Path, identity: Option<(&Path, &Path)>) -> Result<RedisServer> {
-        let invalid = || {
-            Error::new(ErrorCode::Usage, "invalid Redis URL")
-                .hint("use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB], and percent-encode special characters")
+    /// Parses a URL, which takes precedence over `default_password`. If it asks for TLS, `ca` is read, and the
+    /// certificate and the key of the `identity`. Errors never include `url`, because it may contain a password.
+    pub fn parse(
+        url: &str,
+        default_password: Option<&[u8]>,
+        ca: &Path,
+        identity: Option<(&Path, &Path)>,
+    ) -> Result<RedisServer> {
+        let invalid = |reason: &str| {
+            Error::new(ErrorCode::Usage, format!("invalid Redis URL: {reason}"))
+                .hint("use redis://[[USER]:PASSWORD@]HOST[:PORT][/DB]")
         };
-        let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        let (credentials, address) = authority.rsplit_once('@').unwrap_or(("", authority));
-        let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
-        let (host, port) = match address.rsplit_once(':') {
-            Some((host, port)) if !address.ends_with(']') => (host, port.parse().map_err(|_| invalid())?),
-            _ => (address, DEFAULT_PORT),
-        };
-        if host.is_empty()
-            || !host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte))
-        {
-            return Err(invalid());
-        }
-        let decode = |text: &str| (!text.is_empty()).then(|| percent_decode_str(text).collect());
-        Ok(RedisServer {
-            address: format!("{host}:{port}"),
-            database: Some(path)
-                .filter(|path| !path.is_empty())
-                .map(str::parse)
-                .transpose()
-                .map_err(|_| invalid())?,
-            tls: match scheme {
-                "redis" | "valkey" => None,
-                "rediss" | "valkeys" => Some(tls_config(ca, identity)?),
-                _ => return Err(invalid()),
-            },
-            user: decode(user),
-            password: decode(password),
-        })
+        let RedisUrl { address, has_tls, mut user, password, database } =
+            RedisUrl::parse(url, DEFAULT_PORT).map_err(invalid)?;
+        let address = parse_address(&address).map_err(|_| invalid("its host or its port is invalid"))?;
+        let password = password.or(default_password.map(<[u8]>::to_vec)).or_else(|| user.take());
+        let tls = has_tls.then(|| tls_config(ca, identity)).transpose()?;
+        Ok(RedisServer { address, database, tls, user, password })
     }
 
     /// Returns the command that cuts over from this source, for a message. It leaves the credentials out.
@@ -107,22 +91,26 @@ impl RedisServer {
 fn tls_config(ca: &Path, identity: Option<(&Path, &Path)>) -> Result<Arc<ClientConfig>> {
     let bundle = CaBundle::open(ca)?;
     let mut config = bundle.client_config();
-    let listed = CertificateDer::pem_file_iter(ca).into_iter().flatten().flatten().collect();
+    let read = |path: &Path| read_text(path).map_err(|error| unusable(path, error));
+    let listed = CertificateDer::pem_slice_iter(read(ca)?.as_bytes()).flatten().collect();
     Arc::make_mut(&mut config)
         .dangerous()
         .set_certificate_verifier(Arc::new(SourceVerifier { bundle, listed }));
     if let Some((certificate, key)) = identity {
-        let unreadable = |path: &Path, error: &dyn std::fmt::Display| {
-            Error::new(ErrorCode::Usage, format!("cannot use {}: {error}", path.display()))
-        };
-        let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
-        let chain = chain.map_err(|error| unreadable(certificate, &error))?;
-        let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable(key, &error))?;
+        let chain: std::result::Result<_, _> =
+            CertificateDer::pem_slice_iter(read(certificate)?.as_bytes()).collect();
+        let chain = chain.map_err(|error| unusable(certificate, error))?;
+        let secret =
+            PrivateKeyDer::from_pem_slice(read(key)?.as_bytes()).map_err(|error| unusable(key, error))?;
         let pair = CertifiedKey::from_der(chain, secret, &crypto_provider());
-        let pair = pair.map_err(|error| unreadable(certificate, &error))?;
+        let pair = pair.map_err(|error| unusable(certificate, error))?;
         Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(pair));
     }
     Ok(config)
+}
+
+fn unusable(path: &Path, error: impl std::fmt::Display) -> Error {
+    Error::new(ErrorCode::Usage, format!("cannot use {}: {error}", path.display()))
 }
 
 /// Returns the number of replicas in `INFO replication` that were heard from lately, other than imports.

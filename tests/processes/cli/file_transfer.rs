@@ -96,7 +96,7 @@ fn interrupted_put_file_resumes() {
         counter(&node.get("/metrics").assert_status(200).text(), "catstore_request_body_bytes_total") as usize
     };
     let before = received();
-    env.run_at(node, &["put-file", "long", &sent_path, "--resume"]).assert_exit(0);
+    env.run_at(node, &["put-file", "long", &sent_path]).assert_exit(0);
     let resent = received() - before;
     assert!(resent < 96 * CHUNK_SIZE, "{resent} bytes were sent again");
     node.assert_value("long", std::fs::read(&sent).unwrap());

@@ -11,5 +11,6 @@ mod interrupt;
 mod operations;
 mod quick_start;
 mod readme;
+mod saved_files;
 mod service;
 mod usage;

@@ -185,8 +185,6 @@ fn settings_outlast_a_restart() {
     let changed = env.run_at(&server, &["settings", "--rebalance", "off", "--json"]).assert_exit(0).json();
     assert!(changed["dead_after_ms"] == 20 * 60_000 && changed["rebalance"] == false, "{changed}");
     env.run_at(&server, &["settings", "--replicas", "9"]).assert_exit(2);
-    let misplaced = env.run(&["server", "--replicas", "3"]).assert_exit(2).stderr;
-    assert!(misplaced.contains("catstore settings --replicas"), "{misplaced}");
 
     server.stop();
     server.restart();

@@ -148,6 +148,21 @@ fn downloads_are_limited_and_a_failed_one_has_no_end_mark() {
 
 #[test]
 #[ignore = "make test-all"]
+fn a_download_survives_a_pause_that_outlasts_its_snapshot() {
+    let cluster = Cluster::start();
+    let mut redis = Redis::connect(cluster.server.port).unwrap();
+    redis.pipeline(&["SETRANGE sparse 60000000 x", "SET z last", "REPLCONF capa eof rdb-only 1"]);
+    redis.send(b"SYNC\r\n").unwrap();
+    let mut mark = String::new();
+    redis.0.read_line(&mut mark).unwrap();
+    catstore_harness::sleep_ms(70_000);
+    let mut received = Vec::new();
+    redis.0.read_to_end(&mut received).unwrap();
+    assert!(received.len() > 60_000_000 && received.ends_with(mark.trim_end()["$EOF:".len()..].as_bytes()));
+}
+
+#[test]
+#[ignore = "make test-all"]
 fn dumps_are_restored_in_both_directions() {
     fn copy(from: &mut Redis, to: &mut Redis, key: &str) {
         let (Value::Bulk(payload), Value::Integer(ttl)) =

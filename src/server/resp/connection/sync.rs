@@ -7,6 +7,7 @@ use super::Client;
 use crate::clock::timeout;
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::CommandError;
+use crate::router::DOWNLOAD_TIMEOUT_MS;
 use crate::server::resp::commands::NO_REPLICAS;
 use crate::server::resp::errors::from_error;
 use crate::server::resp::export::Export;
@@ -16,7 +17,7 @@ use std::io;
 use std::time::Duration;
 
 /// How long a client may take to accept one piece of the file.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+const PIECE_TIMEOUT: Duration = Duration::from_millis(DOWNLOAD_TIMEOUT_MS as u64);
 
 impl Client {
     /// Sends the file, after which the connection is closed. Fails only if nothing has been sent.
@@ -43,6 +44,7 @@ impl Client {
         mut piece: Option<Vec<u8>>,
         mark: &str,
     ) -> io::Result<()> {
+        self.transport.expect_slow_reader()?;
         self.send_piece(format!("$EOF:{mark}\r\n").as_bytes()).await?;
         while let Some(bytes) = piece {
             self.send_piece(&bytes).await?;
