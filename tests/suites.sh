@@ -35,12 +35,14 @@ suite recipes anyone 'Run the recipes of docs/recipes.md (needs micromamba)' '
 suite openapi anyone 'Check a running node against /openapi.json' '
     use_binary
     scripts/test-openapi'
-suite import anyone 'Move in from Redis 7, Redis 8 and Valkey under load (needs micromamba)' '
+suite import anyone 'Move in from Redis and Valkey under load, and read the files of each version (needs micromamba)' '
     scripts/setup import
     scripts/test-clients install-node
     export CATSTORE_TEST_SERVERS="redis-server $PWD/target/redis-8/bin/redis-server $PWD/target/valkey/bin/valkey-server"
     export CATSTORE_TEST_KEYS=1000000 CATSTORE_TEST_JOBS="$PWD/target/clients/node/import_jobs.js"
-    rust_test processes rdb_files:: redis_import:: live_import:: --test-threads 1'
+    rust_test processes rdb_files:: redis_import:: live_import:: --test-threads 1
+    CATSTORE_TEST_SERVERS="redis-server $(echo "$PWD"/target/redis-[67].?/bin/redis-server "$PWD"/target/valkey*/bin/valkey-server)" \
+        rust_test processes rdb_encodings::'
 suite backup root 'Restore 50 moments and 5 GiB from a bucket that fails (needs micromamba)' '
     scripts/setup backup
     export CATSTORE_TEST_MOMENTS=50 CATSTORE_TEST_ROUNDS=20 CATSTORE_TEST_S3="$PWD/target/seaweedfs/bin/weed"
@@ -53,10 +55,11 @@ suite monitoring anyone 'Test the alert rules and the dashboard with Prometheus,
     use_binary
     scripts/setup monitoring
     python3 -m tests.monitoring.monitoring'
-suite multi-host root 'Test a three-host TLS cluster in network namespaces' '
+suite multi-host root 'Test a three-host TLS cluster in network namespaces, on IPv4 and on IPv6' '
     use_binary
     scripts/setup multi-host
-    python3 -m tests.machines.servers'
+    python3 -m tests.machines.servers
+    "$(scripts/install-python-tool "$(grep ^redis== tests/clients/python/requirements.txt)")/python" -m tests.machines.ipv6'
 suite compose root 'Follow docs/containers.md on a Docker engine (needs micromamba)' '
     use_binary
     scripts/setup containers

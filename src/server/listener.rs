@@ -20,13 +20,14 @@ use actix_web::dev::{AppConfig, Server, ServerHandle, Service, ServiceFactory, f
 use actix_web::rt::System;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
-use rustix::net::{RecvFlags, sockopt};
+use rustix::io::{Errno, FdFlags};
+use rustix::net::{AddressFamily, RecvFlags, SocketType, sockopt};
 use rustix::process::{Resource, getrlimit};
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::future::poll_fn;
 use std::io::{self, Write as _};
-use std::net::{self, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
+use std::net::{self, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, ToSocketAddrs as _};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -183,25 +184,41 @@ pub fn listen(node: &Arc<Node>) -> Result<Box<dyn node::Listener>> {
     }))
 }
 
-/// Binds every address that `host` resolves to. Fails only if none can be bound.
-fn bind(host: &str, port: u16) -> io::Result<Vec<TcpListener>> {
+/// Binds every address that `host` resolves to, and that this machine has. `::` stands for those of IPv4 too.
+fn bind(host: &str, mut port: u16) -> io::Result<Vec<TcpListener>> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
+    let mut addresses = BTreeSet::from_iter((host, port).to_socket_addrs()?.map(|address| address.ip()));
+    // One socket for both would fail without IPv6, and would show IPv4 clients with addresses of IPv6.
+    if addresses.contains(&Ipv6Addr::UNSPECIFIED.into()) {
+        addresses.insert(Ipv4Addr::UNSPECIFIED.into());
+    }
     let mut sockets = Vec::new();
-    let mut last_error = None;
-    for address in (host, port).to_socket_addrs()? {
-        match TcpListener::bind(address) {
+    let mut last_error = Errno::ADDRNOTAVAIL;
+    for address in addresses {
+        match bind_address(SocketAddr::new(address, port)) {
             Ok(socket) => {
-                socket.set_nonblocking(true)?;
-                rustix::net::listen(&socket, BACKLOG)?;
+                port = socket.local_addr()?.port();
                 sockets.push(socket);
             }
-            Err(error) => last_error = Some(error),
+            Err(error @ (Errno::AFNOSUPPORT | Errno::ADDRNOTAVAIL)) => last_error = error,
+            Err(error) => return Err(error.into()),
         }
     }
-    match last_error {
-        Some(error) if sockets.is_empty() => Err(error),
-        _ => Ok(sockets),
+    if sockets.is_empty() { Err(last_error.into()) } else { Ok(sockets) }
+}
+
+fn bind_address(address: SocketAddr) -> rustix::io::Result<TcpListener> {
+    let family = if address.is_ipv6() { AddressFamily::INET6 } else { AddressFamily::INET };
+    let socket = rustix::net::socket(family, SocketType::STREAM, None)?;
+    rustix::io::fcntl_setfd(&socket, FdFlags::CLOEXEC)?;
+    rustix::io::ioctl_fionbio(&socket, true)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, true)?;
     }
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
 }
 
 /// Computes the number of client permits from the limits on open files and memory. Client permits may use a third of

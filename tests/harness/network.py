@@ -13,7 +13,7 @@ from .cluster import BINARY
 from .processes import Process, run, wait_until
 
 
-def isolate():
+def isolate(only_ipv6=False):
     """Runs this program again as PID 1 of new namespaces, so that everything it starts is removed when it exits."""
     if os.getpid() != 1:
         unshare = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "--net"]
@@ -28,7 +28,13 @@ def isolate():
     run("ip", "link", "set", "lo", "up")
     # A bridge without an address borrows that of a port. Removing that machine would cut the others off from the test.
     run("ip", "link", "add", "switch", "address", "02:00:00:00:00:01", "up", "type", "bridge")
-    run("ip", "address", "add", "10.9.0.1/16", "dev", "switch")
+    Machine.only_ipv6 = only_ipv6
+    run("ip", "-batch", "-", input=_add_address("fd00:9::1" if only_ipv6 else "10.9.0.1", "switch"))
+
+
+def _add_address(ip, device):
+    # With duplicate address detection, an address of IPv6 would be unusable for a second.
+    return f"address add {ip}/64 dev {device} nodad" if ":" in ip else f"address add {ip}/16 dev {device}"
 
 
 def _set_namespace(file):
@@ -41,17 +47,20 @@ class Machine:
     """A network namespace with an IP address of its own, a home directory and processes."""
 
     count = 1
+    only_ipv6 = False
 
     def __init__(self, name, home):
         Machine.count += 1
         self.name, self.home, self.processes = name, home, []
         self.namespace, self.ip = f"m{Machine.count}", f"10.9.{Machine.count // 250}.{Machine.count % 250 + 1}"
+        if Machine.only_ipv6:
+            self.ip = f"fd00:9::{Machine.count}"
         self.log = home / "log"
         home.mkdir()
         run("ip", "netns", "add", self.namespace)
         link = ["link", "add", self.namespace, "master", "switch", "up", "type", "veth"]
         run("ip", *link, "peer", "name", "eth0", "netns", self.namespace)
-        setup = f"address add {self.ip}/16 dev eth0\nlink set eth0 up\nlink set lo up"
+        setup = f"{_add_address(self.ip, 'eth0')}\nlink set eth0 up\nlink set lo up"
         run("ip", "-n", self.namespace, "-batch", "-", input=setup)
 
     def publish(self):

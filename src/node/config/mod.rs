@@ -244,8 +244,10 @@ impl NodeOptions {
         if !self.host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified()) {
             return address::join(&self.host, port);
         }
-        // The documentation address (RFC 5737) selects the default route.
-        let local = peer.and_then(address::local_ip_for).or_else(|| address::local_ip_for("192.0.2.1:9"));
+        // The documentation addresses (RFC 5737 and RFC 3849) select the default routes.
+        let through_ipv6 = self.host.contains(':').then_some("[2001:db8::1]:9");
+        let local =
+            [peer, Some("192.0.2.1:9"), through_ipv6].into_iter().flatten().find_map(address::local_ip_for);
         address::join(&local.map_or_else(|| "127.0.0.1".to_owned(), |ip| ip.to_string()), port)
     }
 }
