@@ -19,6 +19,7 @@ use tokio_rustls::server::TlsStream;
 const HEAD_STEP: usize = 2 << 10;
 /// Number of bytes to read each time a handler waits for a body of unknown length.
 const BODY_STEP: usize = 16 << 10;
+const CONTINUE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 
 /// A bidirectional byte stream.
 pub trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {
@@ -129,15 +130,20 @@ impl Socket {
         let input = &to.filled()[before..];
         let mut passed = input.len().min(allowance);
         let mut left = allowance - passed;
+        let is_head = !read_ahead.is_past_head.load(Relaxed);
         if !read_ahead.is_in_sized_body.load(Relaxed)
             && let Some(end) = blank_lines.find(&input[..passed])
         {
             passed = end;
             left = 0;
+            read_ahead.is_past_head.store(true, Relaxed);
         }
         held.extend(&input[passed..]);
         held.rotate_right(input.len() - passed);
         to.set_filled(before + passed);
+        if is_head {
+            decline_upgrade(&mut to.filled_mut()[before..]);
+        }
         read_ahead.allowance.store(left, Relaxed);
         if passed > 0 {
             return Poll::Ready(Ok(()));
@@ -183,6 +189,14 @@ impl AsyncWrite for Socket {
             self.has_download_timeout = true;
             crate::system::set_user_timeout(self.stream.tcp(), DOWNLOAD_TIMEOUT_MS)?;
         }
+        if let Some(http) = &self.read_ahead
+            && http.skips_continue.load(Relaxed)
+        {
+            http.skips_continue.store(false, Relaxed);
+            if bytes.starts_with(CONTINUE) {
+                return Poll::Ready(Ok(CONTINUE.len()));
+            }
+        }
         let written = self.stream.as_mut().poll_write(cx, bytes);
         if self.write_blocked && written.is_ready() {
             cx.waker().wake_by_ref();
@@ -197,6 +211,25 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context) -> Poll<io::Result<()>> {
         self.stream.as_mut().poll_shutdown(cx)
+    }
+}
+
+/// Blanks the option `Upgrade` in the `Connection` lines of a part of a head. A server may ignore such an offer (RFC
+/// 9110, section 7.8), and Java makes one in every request, but actix would close the connection after it.
+fn decline_upgrade(head: &mut [u8]) {
+    const NAME: &[u8] = b"connection:";
+    // The first line is that of the request, or may have begun in an earlier part.
+    let mut rest = head;
+    while let Some(end) = memchr::memchr(b'\n', rest) {
+        rest = &mut rest[end + 1..];
+        if rest.get(..NAME.len()).is_some_and(|name| name.eq_ignore_ascii_case(NAME))
+            && let Some(end) = memchr::memchr(b'\r', rest)
+        {
+            let options = rest[NAME.len()..end].split_mut(|byte| *byte == b',');
+            for option in options.filter(|option| option.trim_ascii().eq_ignore_ascii_case(b"upgrade")) {
+                option.fill(b' ');
+            }
+        }
     }
 }
 
@@ -235,7 +268,11 @@ pub struct ReadAhead {
     allowance: AtomicUsize,
     /// Whether the allowance is the rest of a body of known length.
     is_in_sized_body: AtomicBool,
+    /// Set from the end of a head until its request has been served.
+    is_past_head: AtomicBool,
     serving: AtomicBool,
+    /// See [`ReadAhead::skip_continue`].
+    skips_continue: AtomicBool,
     is_closing: AtomicBool,
     at_end: AtomicBool,
     has_download: AtomicBool,
@@ -249,6 +286,7 @@ impl ReadAhead {
     /// Starts serving a request whose body has `content_length` bytes.
     pub fn begin_request(self: &Arc<ReadAhead>, content_length: usize) -> ServingGuard {
         self.serving.store(true, Relaxed);
+        self.is_past_head.store(true, Relaxed);
         self.allow(content_length, true);
         ServingGuard(Arc::clone(self))
     }
@@ -258,6 +296,12 @@ impl ReadAhead {
         if self.allowance.load(Relaxed) == 0 {
             self.allow(BODY_STEP, false);
         }
+    }
+
+    /// Drops the `100 Continue` of the request that has just been answered, unless that has been sent. actix queues it
+    /// before any check, which would invite the body of a request that is refused.
+    pub fn skip_continue(&self) {
+        self.skips_continue.store(true, Relaxed);
     }
 
     /// Notes that the request that is being served is the last one of the connection.
@@ -291,6 +335,7 @@ impl ReadAhead {
 impl Drop for ServingGuard {
     fn drop(&mut self) {
         self.0.serving.store(false, Relaxed);
+        self.0.is_past_head.store(false, Relaxed);
         // What is left lets actix read and discard the rest of a rejected body.
         if self.0.allowance.load(Relaxed) == 0 {
             self.0.allow(HEAD_STEP, false);

@@ -154,9 +154,13 @@ impl Handler {
             response.headers_mut().insert(EPOCH, node.view().epoch.into());
         }
 
+        if request.head().expect() {
+            read_ahead.skip_continue();
+        }
+
         // Decide whether the connection stays open.
         let has_permit = connection.is_admitted() && response.status() != StatusCode::UNAUTHORIZED;
-        // After an upgrade offer, actix parses no further requests on the connection.
+        // The socket declines an upgrade, unless that line arrives in pieces. actix then parses no further requests.
         let is_last = request.head().upgrade() || request.head().connection_type() == ConnectionType::Close;
         if is_last || !has_permit || node.is_stopping() || node.is_cut_off() {
             read_ahead.close();

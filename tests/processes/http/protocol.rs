@@ -101,13 +101,9 @@ fn pipelines_and_connection_options_are_handled() {
     assert_eq!([(); 5].map(|()| pipeline.reply().status), [200, 201, 200, 200, 400]);
     pipeline.assert_closed();
 
-    let upgrade =
-        "GET /cluster HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
-    for request in ["GET /cluster HTTP/1.0\r\n\r\n", upgrade] {
-        let mut connection = Connection::open(server, request);
-        connection.reply().assert_status(200);
-        connection.assert_closed();
-    }
+    let mut old = Connection::open(server, "GET /cluster HTTP/1.0\r\n\r\n");
+    old.reply().assert_status(200);
+    old.assert_closed();
     let mut half_closed = Connection::open(server, GET);
     half_closed.0.get_ref().shutdown(Shutdown::Write).unwrap();
     half_closed.reply().assert_status(200);
@@ -120,6 +116,44 @@ fn pipelines_and_connection_options_are_handled() {
         connection.reply().assert_status(404);
         connection.0.get_ref().shutdown(Shutdown::Write).unwrap();
         connection.assert_closed();
+    }
+}
+
+#[test]
+fn offers_to_upgrade_leave_the_connection_open() {
+    let Cluster { server, .. } = &Cluster::start();
+    let mut connection = Connection::open(server, "");
+    // The value looks like a header, and must stay as it is.
+    let value = "\r\nConnection: Upgrade\r\n\r\n";
+    for offer in [
+        "Connection: Upgrade, HTTP2-Settings\r\nHTTP2-Settings: AAEAAEAA\r\nUpgrade: h2c",
+        "upgrade: h2c\r\nconnection: keep-alive,upgrade",
+    ] {
+        let head = format!("/kv/A HTTP/1.1\r\nHost: localhost\r\n{offer}\r\n");
+        connection.send(&format!("PUT {head}Content-Length: {}\r\n\r\n{value}", value.len()));
+        assert!(matches!(connection.reply().status, 200 | 201));
+        connection.send(&format!(
+            "PUT {head}Transfer-Encoding: chunked\r\n\r\n{:x}\r\n{value}\r\n0\r\n\r\n",
+            value.len()
+        ));
+        connection.reply().assert_status(200);
+        connection.send(&format!("GET {head}\r\n"));
+        assert_eq!(connection.reply().text(), value);
+    }
+    connection
+        .send("GET /kv/A HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
+    assert_eq!(connection.reply().text(), value);
+}
+
+#[test]
+fn refused_upload_is_not_told_to_continue() {
+    let Cluster { server, .. } = &Cluster::start();
+    for (path, length, status) in
+        [("/kv/A", 1u64 << 50, "413"), ("/kv/A?ttl=0", 5, "400"), ("/cat", 5, "404")]
+    {
+        let head = format!("PUT {path} HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\n");
+        let mut connection = Connection::open(server, &format!("{head}Content-Length: {length}\r\n\r\n"));
+        assert_eq!(read_line(&mut connection.0).unwrap().split(' ').nth(1), Some(status), "{path}");
     }
 }
 
