@@ -27,3 +27,5 @@ pub const WITHDRAWALS: u32 = 22;
 pub const CLIENT_ORDERS: u32 = 22;
 /// The version from which a blocking command that finds nothing ends the request of its pipeline.
 pub const POP_ATTEMPTS: u32 = 22;
+/// The version from which the hold of a continuous backup says whether its bucket keeps versions.
+pub const KEPT_VERSIONS: u32 = 22;

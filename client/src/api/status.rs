@@ -161,6 +161,9 @@ pub struct ArchiveStatus {
     pub gaps: u64,
     /// What the archiver fails to do, such as deleting expired objects.
     pub problem: Option<String>,
+    /// Whether the repository is a bucket with versioning, in which deleting an object frees no space.
+    #[serde(default)]
+    pub keeps_versions: bool,
 }
 
 impl WorkerReport {

@@ -618,6 +618,10 @@ fn backup_note(groups: &[GroupStatus]) -> Option<String> {
         (age_ms > STALE_MS && groups.iter().all(|group| !group.has_slots() || group.leader.is_some()))
             .then_some("; check `catstore backup --follow`, or end it with `catstore backup end`"),
     );
+    if archives().flatten().any(|archive| archive.keeps_versions) {
+        line += "\nits bucket has versioning, so expired objects stay until \
+                 a lifecycle rule removes noncurrent versions";
+    }
     if let Some(problem) = archives().flatten().find_map(|archive| archive.problem.as_ref()) {
         line += &format!("\nthe archiver is failing: {}", text::sanitize(problem));
     }

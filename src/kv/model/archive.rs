@@ -31,6 +31,9 @@ pub struct ArchiveHold {
     pub is_restored: bool,
     /// What the archiver fails to do.
     pub problem: Option<String>,
+    /// Whether the bucket of this session keeps deleted objects. It is [stored apart](super::ControlState::encode).
+    #[serde(skip)]
+    pub keeps_versions: bool,
 }
 
 impl ArchiveHold {

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 
 /// The first byte of the encoded row.
 const FORMAT: u8 = 8;
+const KEEPS_VERSIONS: u8 = 1;
 
 /// A group's cluster version, its migrations, its locks, the policies of databases, and the hold of its archiver.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,14 +39,20 @@ pub struct ControlState {
 }
 
 impl ControlState {
-    /// Encodes the row: a format byte followed by the fields in `postcard` format.
+    /// Encodes the row: a format byte followed by the fields in `postcard` format. If the bucket of the backup keeps
+    /// versions, one more byte follows.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorCode::Internal`] if encoding fails, which is a bug.
     pub fn encode(&self) -> Result<Vec<u8>> {
-        codec::encode_into(self, vec![FORMAT])
-            .map_err(|error| Error::new(ErrorCode::Internal, "cannot encode the control state").cause(error))
+        let mut row = codec::encode_into(self, vec![FORMAT]).map_err(|error| {
+            Error::new(ErrorCode::Internal, "cannot encode the control state").cause(error)
+        })?;
+        if self.archive.as_ref().is_some_and(|hold| hold.keeps_versions) {
+            row.push(KEEPS_VERSIONS);
+        }
+        Ok(row)
     }
 
     /// Decodes the row.
@@ -62,7 +69,12 @@ impl ControlState {
                 "it was written by a different catstore version; use that version with this data directory",
             ));
         }
-        postcard::from_bytes(fields).map_err(|error| corrupt().cause(error))
+        let (mut state, rest): (ControlState, _) =
+            postcard::take_from_bytes(fields).map_err(|error| corrupt().cause(error))?;
+        if let Some(hold) = &mut state.archive {
+            hold.keeps_versions = rest.first() == Some(&KEEPS_VERSIONS);
+        }
+        Ok(state)
     }
 
     /// Returns whether the group may write the rows and entries of this cluster version, because every node
@@ -153,5 +165,22 @@ impl ControlState {
     /// Returns whether a lock keeps any of `slots` from migrating.
     pub fn is_any_locked(&self, slots: &SlotSet) -> bool {
         self.locks.iter().any(|lock| lock.covers_any(slots))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versioning_of_the_bucket_follows_the_row_that_format_21_has() {
+        let state = |keeps_versions| ControlState {
+            archive: Some(ArchiveHold { keeps_versions, ..ArchiveHold::default() }),
+            ..ControlState::default()
+        };
+        let [plain, versioned] = [false, true].map(|keeps| state(keeps).encode().unwrap());
+        assert_eq!(versioned, [&plain[..], &[KEEPS_VERSIONS]].concat());
+        assert_eq!(ControlState::decode(&plain).unwrap(), state(false));
+        assert_eq!(ControlState::decode(&versioned).unwrap(), state(true));
     }
 }

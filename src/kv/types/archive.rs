@@ -6,6 +6,7 @@ use crate::encoding::text::shell_quote;
 use crate::kv::model::entry::encoding_error;
 use crate::kv::model::{ArchiveHold, Failure, Reply};
 use crate::kv::txn::Txn;
+use crate::version::KEPT_VERSIONS;
 use serde::{Deserialize, Serialize};
 
 /// How long after its last renewal an archiver keeps others out, in milliseconds.
@@ -51,6 +52,9 @@ pub enum HoldAction {
         repository: String,
         session: u32,
     },
+    /// Records that the bucket keeps deleted objects, until another session reports. It needs the cluster version
+    /// [`KEPT_VERSIONS`].
+    NoteVersions,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,8 +98,12 @@ impl HoldCommand {
                 session: Some(session),
                 is_restored: false,
                 problem: problem.filter(fits),
+                keeps_versions: old.keeps_versions && old.session == Some(session),
                 ..renewed
             }),
+            HoldAction::NoteVersions => {
+                Some(ArchiveHold { keeps_versions: txn.control().supports(KEPT_VERSIONS), ..renewed })
+            }
             HoldAction::Flush => {
                 txn.control().archive.clone().map(|old| ArchiveHold { flushes: old.flushes + 1, ..old })
             }

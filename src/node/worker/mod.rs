@@ -312,6 +312,7 @@ impl Worker {
                 age_ms: hold.age(crate::clock::wall_clock_ms()),
                 gaps: hold.gaps,
                 problem: hold.problem.clone(),
+                keeps_versions: hold.keeps_versions,
             }),
         }
     }

@@ -10,6 +10,7 @@ use crate::kv::history::replay::ArchiveRequest;
 use crate::kv::types::archive::{HoldAction, HoldCommand, HoldReply, MAX_REPORT_BYTES};
 use crate::transfer::repository::format::Cause;
 use crate::transfer::repository::log_reader;
+use crate::version::KEPT_VERSIONS;
 use std::sync::atomic::Ordering;
 
 /// Asks the archiver to write a segment. It is the only request that needs no lease, so readers
@@ -79,6 +80,7 @@ impl Archiver<'_> {
     pub(super) fn renew(&self, group: u32, stream: &Stream) {
         let subject = format!("the lease of group {group}");
         let mut flushes = 0;
+        let mut has_noted_versions = false;
         while !stream.has_ended.load(Ordering::Relaxed) && !self.group(group).members.is_empty() {
             let progress = *stream.progress.lock();
             // The last archived entry is retained, so that it can be compared after a restart.
@@ -96,6 +98,9 @@ impl Archiver<'_> {
                         stream.is_awaited.store(true, Ordering::Relaxed);
                     }
                     self.observe(&subject, self.publish(group, &hold));
+                    if !has_noted_versions && self.can_note_versions(&hold) {
+                        has_noted_versions = self.send(group, HoldAction::NoteVersions).is_ok();
+                    }
                 }
                 // The group has diverged.
                 Some(None) => {
@@ -115,6 +120,12 @@ impl Archiver<'_> {
         // The status keeps the reason for a failure. The lease would also expire.
         let _ =
             self.publish(group, &ArchiveHold::default()).and_then(|()| self.send(group, HoldAction::Pause));
+    }
+
+    fn can_note_versions(&self, hold: &ArchiveHold) -> bool {
+        self.settings.objects.keeps_versions()
+            && hold.session == Some(self.session.id)
+            && self.settings.client.cached_view().cluster_version >= KEPT_VERSIONS
     }
 
     /// Tells the group where the repository is and what is failing, unless its `hold` says so already.

@@ -20,7 +20,7 @@ use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _};
 use parking_lot::Mutex;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -127,6 +127,14 @@ impl Objects {
         match &self.store {
             Store::Directory(..) => None,
             Store::Bucket(bucket) => bucket.patience.trouble(),
+        }
+    }
+
+    /// Returns whether this is a bucket that has been seen to keep the versions of deleted objects.
+    pub(super) fn keeps_versions(&self) -> bool {
+        match &self.store {
+            Store::Directory(..) => false,
+            Store::Bucket(bucket) => bucket.keeps_versions.load(Ordering::Relaxed),
         }
     }
 

@@ -279,3 +279,22 @@ fn a_listing_that_is_cut_short_without_a_token_is_completed() {
     catstore_harness::run_command(restore, b"").assert_exit(0);
     assert_eq!(target.run(&["list"]).text().lines().count(), 3);
 }
+
+#[test]
+#[ignore = "make qualify SUITES=backup"]
+fn status_says_that_a_bucket_keeps_versions() {
+    let mut cluster = Cluster::start();
+    let repository = Repository::any(&cluster.env);
+    let (_, proxy) = repository.server.as_ref().expect("CATSTORE_TEST_S3 is set");
+    let _archiver = repository.follow(&cluster.server.address(), &[]);
+    repository.catch_up();
+    assert!(!cluster.run(&["status"]).text().contains("versioning"));
+
+    proxy.keep_versions();
+    wait_until("the status says so", || {
+        cluster.server.put("key", "value");
+        cluster.run(&["status"]).text().contains("lifecycle rule").then_some(())
+    });
+    cluster.server.kill_and_restart();
+    wait_until("it still does", || cluster.run(&["status"]).text().contains("lifecycle rule").then_some(()));
+}

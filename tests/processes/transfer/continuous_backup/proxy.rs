@@ -16,12 +16,17 @@ struct State {
     /// The first line of each request.
     requests: Vec<String>,
     is_throttled: Filter,
+    keeps_versions: bool,
 }
 
 impl Proxy {
     pub fn start(server_port: u16) -> Proxy {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let state = Arc::new(Mutex::new(State { requests: Vec::new(), is_throttled: Box::new(|_| false) }));
+        let state = Arc::new(Mutex::new(State {
+            requests: Vec::new(),
+            is_throttled: Box::new(|_| false),
+            keeps_versions: false,
+        }));
         let proxy = Proxy { url: format!("http://{}", listener.local_addr().unwrap()), state: state.clone() };
         let mut rng = Rng::from_env();
         std::thread::spawn(move || {
@@ -37,6 +42,11 @@ impl Proxy {
     /// Always throttles the requests whose first line matches.
     pub fn throttle(&self, filter: impl FnMut(&str) -> bool + Send + 'static) {
         self.state.lock().unwrap().is_throttled = Box::new(filter);
+    }
+
+    /// Makes every reply name a version, as with a bucket that has versioning.
+    pub fn keep_versions(&self) {
+        self.state.lock().unwrap().keeps_versions = true;
     }
 
     /// Returns the first lines of the requests since the last call.
@@ -77,6 +87,11 @@ fn serve(mut client: &TcpStream, server_port: u16, state: &Mutex<State>, fault: 
     server.write_all((head.join("\r\n") + "\r\nconnection: close\r\n\r\n").as_bytes())?;
     server.write_all(&body)?;
     let mut response = read_response(&server)?;
+    if state.lock().unwrap().keeps_versions
+        && let Some(end) = response.iter().position(|byte| *byte == b'\n')
+    {
+        response.splice(end + 1..end + 1, *b"x-amz-version-id: 1\r\n");
+    }
     match fault {
         4 => response.clear(),
         5 => response.truncate(response.len().saturating_sub(10)),

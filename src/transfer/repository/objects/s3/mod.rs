@@ -1,18 +1,28 @@
 //! A bucket, with the settings in the `AWS_*` variables or in a [`profile`]. Every request is made with [`patience`].
 
+mod credentials;
 mod patience;
 mod profile;
+#[cfg(test)]
+mod tests;
+mod transport;
 mod variables;
 
 use super::{Listed, download};
 use crate::error::{Error, Result};
+use crate::reload::read_text;
+use crate::system::settings::Variables;
 use bytes::Bytes;
+use credentials::{ContainerToken, RoleKeys};
 use futures_util::{StreamExt as _, stream};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
 use object_store::path::Path as ObjectPath;
-use object_store::{ClientConfigKey, ObjectStore as _, ObjectStoreExt as _, RetryConfig};
+use object_store::{
+    Certificate, ClientConfigKey, ClientOptions, ObjectStore as _, ObjectStoreExt as _, RetryConfig,
+};
 use patience::{Cause, Failure, Patience};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The most objects that S3 deletes with one request.
@@ -26,6 +36,8 @@ pub(super) struct Bucket {
     /// Whether `basic` has made the last successful request of each kind.
     writes_basic: AtomicBool,
     deletes_basic: AtomicBool,
+    /// Whether an object has got a version, so that deleting it frees no space.
+    pub keeps_versions: AtomicBool,
     prefix: ObjectPath,
     pub patience: Patience,
 }
@@ -33,12 +45,16 @@ pub(super) struct Bucket {
 impl Bucket {
     /// Opens `BUCKET/PREFIX`, or says which setting is invalid.
     pub fn open(path: &str) -> std::result::Result<Bucket, String> {
+        Bucket::with_variables(path, variables::load(path.split('/').next().unwrap_or(path))?)
+    }
+
+    fn with_variables(path: &str, mut variables: Variables) -> std::result::Result<Bucket, String> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() || !is_name(bucket) {
             return Err("the name of the bucket is invalid".to_owned());
         }
-        let variables = variables::load(bucket)?;
-        let mut builder = AmazonS3Builder::new();
+        let profile_keys = profile::apply(&mut variables)?;
+        let mut builder = AmazonS3Builder::new().with_client_options(client_options(&variables)?);
         for (name, value) in &variables {
             check_setting(name, value)?;
             if let Ok(key) = name.to_ascii_lowercase().parse() {
@@ -46,9 +62,10 @@ impl Bucket {
             }
         }
         // This fails only if it has been done already.
-        let _ = std::sync::Arc::unwrap_or_clone(crate::tls::crypto_provider()).install_default();
+        let _ = Arc::unwrap_or_clone(crate::tls::crypto_provider()).install_default();
 
-        let builder = profile::apply(builder, variables)?
+        let builder = builder
+            .with_http_connector(transport::Connector(ContainerToken::new(&variables)))
             .with_bucket_name(bucket)
             // Only an endpoint that the user has given can be one without TLS.
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp), "true")
@@ -56,14 +73,22 @@ impl Bucket {
             .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "1h")
             .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() });
         let has_fixed_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
-        let full = builder.clone().with_checksum_algorithm(Checksum::SHA256);
-        let full = full.build().map_err(|error| error.to_string())?;
-        let basic = builder.with_credentials(full.credentials().clone()).with_disable_bulk_delete(true);
+        let build = |builder: AmazonS3Builder| builder.build().map_err(|error| error.to_string());
+        let builder = match profile_keys {
+            Some(keys) => builder.with_credentials(keys),
+            None if has_fixed_keys => builder,
+            None => {
+                let (builder, issuer) = credentials::choose_issuer(builder, &variables)?;
+                let keys = RoleKeys(issuer, Arc::clone(build(builder.clone())?.credentials()));
+                builder.with_credentials(Arc::new(keys))
+            }
+        };
         Ok(Bucket {
-            full,
-            basic: basic.build().map_err(|error| error.to_string())?,
+            full: build(builder.clone().with_checksum_algorithm(Checksum::SHA256))?,
+            basic: build(builder.with_disable_bulk_delete(true))?,
             writes_basic: AtomicBool::new(false),
             deletes_basic: AtomicBool::new(false),
+            keeps_versions: AtomicBool::new(false),
             prefix: prefix.into(),
             patience: Patience::new(format!("s3://{path}"), has_fixed_keys),
         })
@@ -77,7 +102,9 @@ impl Bucket {
     pub async fn put(&self, path: &str, bytes: Bytes) -> Result<()> {
         let path = self.locate(path);
         let put = async |store: &AmazonS3| {
-            store.put(&path, bytes.clone().into()).await?;
+            let version = store.put(&path, bytes.clone().into()).await?.version;
+            // A bucket whose versioning is suspended gives every object the version `null`.
+            self.keeps_versions.fetch_or(version.is_some_and(|version| version != "null"), Ordering::Relaxed);
             Ok(())
         };
         self.with_either_client("write to", &self.writes_basic, put).await
@@ -182,6 +209,18 @@ impl Bucket {
     }
 }
 
+fn client_options(variables: &Variables) -> std::result::Result<ClientOptions, String> {
+    let Some(path) = variables.get("AWS_CA_BUNDLE") else { return Ok(ClientOptions::new()) };
+    let text =
+        read_text(path.as_ref()).map_err(|error| format!("cannot read the CA bundle {path}: {error}"))?;
+    match Certificate::from_pem_bundle(text.as_bytes()) {
+        Ok(roots) if !roots.is_empty() => {
+            Ok(roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate))
+        }
+        _ => Err(format!("the CA bundle {path} has no certificate in PEM format")),
+    }
+}
+
 fn is_name(text: &str) -> bool {
     text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
 }
@@ -191,9 +230,12 @@ fn check_setting(name: &str, value: &str) -> std::result::Result<(), String> {
     let key = name.trim_start_matches("AWS_").to_ascii_lowercase();
     let is_url = || {
         value.bytes().all(|byte| byte.is_ascii_graphic())
-            && reqwest::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
+            && url::Url::parse(value).is_ok_and(|url| matches!(url.scheme(), "http" | "https"))
     };
-    if key.starts_with("endpoint") && !is_url() {
+    let needs_url = key.starts_with("endpoint_url")
+        || ["endpoint", "endpoint_url", "full_uri"].iter().any(|end| key.ends_with(end))
+            && !key.starts_with("use_");
+    if needs_url && !is_url() {
         return Err(format!("{name} must be a URL that starts with https:// or http://"));
     }
     if value.contains(char::is_control) || key.ends_with("region") && !is_name(value) {

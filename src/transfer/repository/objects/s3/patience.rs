@@ -2,6 +2,7 @@
 //!
 //! All requests are safe to repeat, because a path is only ever written with the same contents.
 
+use super::credentials::{Issuer, NoKeys};
 use crate::backoff::Backoff;
 use crate::encoding::text::sanitize;
 use crate::error::{Error, ErrorCode};
@@ -23,7 +24,6 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(20);
 const SILENT_FOR: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(250);
-const INSTANCE_METADATA_HOST: &str = "169.254.169.254";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cause {
@@ -51,19 +51,21 @@ impl From<object_store::Error> for Failure {
     /// `object_store` exposes the status and the body of a response only as text.
     fn from(error: object_store::Error) -> Failure {
         let text = error.to_string();
-        if text.contains(INSTANCE_METADATA_HOST) {
-            return Failure { cause: Cause::Credentials, reason: "found no credentials".to_owned() };
-        }
         let between = |start: &str, end: char| Some(text.split_once(start)?.1.split_once(end)?.0);
         let status = between("status code: ", ' ').and_then(|digits| digits.parse::<u16>().ok());
         let code = between("<Code>", '<').or_else(|| between("(code: ", ')'));
-        let mut sources =
-            std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
-        let is_transport = sources.any(|source| source.is::<object_store::client::HttpError>());
+        let sources =
+            || std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+        let is_transport = sources().any(|source| source.is::<object_store::client::HttpError>());
         let cause = match (status, code) {
             (_, Some("SlowDown" | "InternalError" | "RequestTimeout" | "OperationAborted" | "BadDigest")) => {
                 Cause::Busy
             }
+            // STS sends these with the status 400.
+            (
+                _,
+                Some("Throttling" | "ThrottlingException" | "RequestLimitExceeded" | "IDPCommunicationError"),
+            ) => Cause::Busy,
             (_, Some("ExpiredToken" | "TokenRefreshRequired" | "InvalidToken" | "InvalidAccessKeyId")) => {
                 Cause::Credentials
             }
@@ -79,7 +81,15 @@ impl From<object_store::Error> for Failure {
             Some((code, message)) => format!("{code}: {}", message.trim_end_matches('.')),
             None => root_cause(&error),
         };
-        Failure { cause, reason: sanitize(&reason) }
+        let reason = sanitize(&reason);
+
+        // Whatever an issuer of keys has answered, it may pass if it has issued keys before.
+        let Some(NoKeys(issuer, _)) = sources().find_map(|source| source.downcast_ref()) else {
+            return Failure { cause, reason };
+        };
+        let may_pass = *issuer == Issuer::Named && matches!(cause, Cause::Busy | Cause::Unreachable);
+        let cause = if may_pass { cause } else { Cause::Credentials };
+        Failure { cause, reason: format!("found no credentials: {reason}") }
     }
 }
 

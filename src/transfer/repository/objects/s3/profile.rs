@@ -1,10 +1,12 @@
 //! Reads a profile from `~/.aws/config` and `~/.aws/credentials`. As in the AWS CLI, variables take precedence.
 
 use super::check_setting;
+use super::variables::{ENDPOINTS, is_true};
+use crate::reload::decode_text;
 use crate::system::settings::Variables;
 use futures_util::future::{self, BoxFuture};
 use object_store::CredentialProvider;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, AwsCredential};
+use object_store::aws::{AwsCredential, AwsCredentialProvider};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -15,35 +17,54 @@ use std::sync::Arc;
 const UNSUPPORTED: [&str; 5] =
     ["role_arn", "credential_process", "sso_session", "sso_start_url", "login_session"];
 
+const IGNORES_ENDPOINTS: &str = "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS";
+const STS_ENDPOINT: &str = "AWS_ENDPOINT_URL_STS";
+/// Each setting fills its first variable, unless any of its variables is set.
+const SETTINGS: [(&str, &[&str]); 8] = [
+    ("region", &["AWS_REGION", "AWS_DEFAULT_REGION"]),
+    ("services.s3.endpoint_url", &["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
+    ("services.sts.endpoint_url", &[STS_ENDPOINT, "AWS_ENDPOINT_URL"]),
+    ("endpoint_url", &["AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
+    ("ignore_configured_endpoint_urls", &[IGNORES_ENDPOINTS]),
+    ("ec2_metadata_service_endpoint", &["AWS_EC2_METADATA_SERVICE_ENDPOINT"]),
+    ("ec2_metadata_service_endpoint_mode", &["AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE"]),
+    ("ca_bundle", &["AWS_CA_BUNDLE"]),
+];
+
+/// Values by name. The name of a nested setting starts with those of its parents, as in `s3.addressing_style`.
 type Profile = BTreeMap<String, String>;
 
-/// Adds what the variables leave open from the profile that `AWS_PROFILE` names, or else from the default one.
-pub(super) fn apply(mut builder: AmazonS3Builder, variables: Variables) -> Result<AmazonS3Builder, String> {
-    let chosen = variable(&variables, "AWS_PROFILE").or_else(|| variable(&variables, "AWS_DEFAULT_PROFILE"));
+/// Adds what the variables leave open from the profile that `AWS_PROFILE` names, or else from the default one. Returns
+/// its keys, if they apply.
+pub(super) fn apply(variables: &mut Variables) -> Result<Option<AwsCredentialProvider>, String> {
+    let chosen = variables.get("AWS_PROFILE").or(variables.get("AWS_DEFAULT_PROFILE")).cloned();
     let name = chosen.as_deref().unwrap_or("default");
-    let profile = match read(name, &variables) {
-        Ok(profile) => profile,
+    let profile = match read(name, variables) {
         // A service may have no access to its home directory.
-        Err(_) if chosen.is_none() => return Ok(builder),
-        Err(reason) => return Err(format!("the AWS profile {name} {reason}; check AWS_PROFILE")),
+        Ok(profile) if profile.is_empty() && chosen.is_some() => Err("is in no readable file".to_owned()),
+        outcome => outcome,
     };
-    for (setting, key) in
-        [("region", AmazonS3ConfigKey::Region), ("endpoint_url", AmazonS3ConfigKey::Endpoint)]
-    {
+    let profile = profile.map_err(|reason| format!("the AWS profile {name} {reason}; check AWS_PROFILE"))?;
+    for (setting, names) in SETTINGS {
         if let Some(value) = profile.get(setting)
-            && builder.get_config_value(&key).is_none()
+            && !names.iter().any(|name| variables.contains_key(*name))
         {
             check_setting(setting, value).map_err(|reason| format!("in the AWS profile {name}, {reason}"))?;
-            builder = builder.with_config(key, value);
+            variables.insert(names[0].to_owned(), value.clone());
         }
     }
+    if is_true(variables, IGNORES_ENDPOINTS) {
+        variables.retain(|name, _| !ENDPOINTS.contains(&name.as_str()) && name != STS_ENDPOINT);
+    } else if let Some(general) = variables.get("AWS_ENDPOINT_URL").cloned() {
+        variables.entry(STS_ENDPOINT.to_owned()).or_insert(general);
+    }
 
-    let has_keys = builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).is_some();
+    let has_keys = variables.contains_key("AWS_ACCESS_KEY_ID");
     if has_keys && chosen.is_some() {
         log::warn!("AWS_ACCESS_KEY_ID takes precedence over the keys of the AWS profile {name}");
     }
-    if has_keys || chosen.is_none() && variable(&variables, "AWS_WEB_IDENTITY_TOKEN_FILE").is_some() {
-        return Ok(builder);
+    if has_keys || chosen.is_none() && variables.contains_key("AWS_WEB_IDENTITY_TOKEN_FILE") {
+        return Ok(None);
     }
     if let Some(setting) = UNSUPPORTED.iter().find(|setting| profile.contains_key(**setting)) {
         return Err(format!(
@@ -52,52 +73,74 @@ pub(super) fn apply(mut builder: AmazonS3Builder, variables: Variables) -> Resul
         ));
     }
     if !profile.keys().any(|setting| setting.contains("access_key")) {
-        return Ok(builder);
+        return Ok(None);
     }
     let first = keys(&profile)
         .ok_or_else(|| format!("the keys of the AWS profile {name} are incomplete or invalid"))?;
-    Ok(builder.with_credentials(Arc::new(RotatingKeys {
-        profile: name.to_owned(),
-        variables,
-        last: Mutex::new(first),
-    })))
-}
-
-fn variable(variables: &Variables, name: &str) -> Option<String> {
-    variables.get(name).filter(|value| !value.is_empty()).cloned()
+    let last = Mutex::new(first);
+    Ok(Some(Arc::new(RotatingKeys { profile: name.to_owned(), variables: variables.clone(), last })))
 }
 
 fn read(name: &str, variables: &Variables) -> Result<Profile, String> {
-    let mut profile = Profile::new();
-    for (file, overridden_by) in
-        [("config", "AWS_CONFIG_FILE"), ("credentials", "AWS_SHARED_CREDENTIALS_FILE")]
-    {
-        let in_home = || Some(std::env::home_dir()?.join(".aws").join(file));
-        let Some(path) = variable(variables, overridden_by).map(PathBuf::from).or_else(in_home) else {
-            continue;
-        };
-        match std::fs::read_to_string(&path) {
-            Ok(text) => profile.extend(parse(&text, name)),
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {}
-            Err(error) => return Err(format!("cannot be read from {}: {error}", path.display())),
+    let config = read_file("config", variables.get("AWS_CONFIG_FILE"))?;
+    let credentials = read_file("credentials", variables.get("AWS_SHARED_CREDENTIALS_FILE"))?;
+    let mut profile = parse(&config, "profile", name);
+    profile.extend(parse(&credentials, "profile", name));
+    if let Some(services) = profile.get("services") {
+        let settings = parse(&config, "services", services);
+        if settings.is_empty() {
+            return Err(format!("refers to [services {services}], which is missing or empty"));
         }
-    }
-    if profile.is_empty() {
-        return Err("is in no readable file".to_owned());
+        profile.extend(settings.into_iter().map(|(setting, value)| (format!("services.{setting}"), value)));
     }
     Ok(profile)
 }
 
-/// Returns the settings in the sections `[NAME]` and `[profile NAME]` of an INI file.
-fn parse(text: &str, name: &str) -> Profile {
+/// Reads the file at `path`, or else `~/.aws/NAME`. One that is out of reach is empty.
+fn read_file(name: &str, path: Option<&String>) -> Result<String, String> {
+    let in_home = || Some(std::env::home_dir()?.join(".aws").join(name));
+    let Some(path) = path.map(PathBuf::from).or_else(in_home) else { return Ok(String::new()) };
+    match std::fs::read(&path) {
+        Ok(bytes) => Ok(decode_text(&bytes)),
+        Err(error)
+            if matches!(
+                error.kind(),
+                ErrorKind::NotFound | ErrorKind::PermissionDenied | ErrorKind::NotADirectory
+            ) =>
+        {
+            Ok(String::new())
+        }
+        Err(error) => Err(format!("cannot be read from {}: {error}", path.display())),
+    }
+}
+
+/// Returns the settings in the sections `[NAME]` and `[KIND NAME]`. The lines that are indented below a setting without
+/// a value are nested in it.
+fn parse(text: &str, kind: &str, name: &str) -> Profile {
     let mut profile = Profile::new();
     let mut is_selected = false;
-    for line in text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';'])) {
+    let mut parent: Option<(usize, String)> = None;
+    for whole in text.lines() {
+        let line = whole.trim();
+        let indent = whole.len() - whole.trim_start().len();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            is_selected = section.strip_prefix("profile ").unwrap_or(section).trim() == name;
-        } else if is_selected && let Some((setting, value)) = line.split_once('=') {
-            let value = value.split_whitespace().next();
-            profile.extend(value.map(|value| (setting.trim().to_ascii_lowercase(), value.to_owned())));
+            let own_name = section.trim().strip_prefix(kind).filter(|rest| rest.starts_with([' ', '\t']));
+            is_selected = own_name.unwrap_or(section).trim().trim_matches('"') == name;
+            parent = None;
+        } else if is_selected
+            && !line.starts_with(['#', ';'])
+            && let Some((setting, value)) = line.split_once('=')
+        {
+            parent.take_if(|(outer, _)| indent <= *outer);
+            let setting = setting.trim().to_ascii_lowercase();
+            match (&parent, value.split_whitespace().next()) {
+                (None, None) => parent = Some((indent, setting)),
+                (None, Some(value)) => drop(profile.insert(setting, value.to_owned())),
+                (Some((_, outer)), Some(value)) => {
+                    drop(profile.insert(format!("{outer}.{setting}"), value.to_owned()))
+                }
+                (Some(_), None) => {}
+            }
         }
     }
     profile

@@ -3,7 +3,7 @@
 use crate::system::settings::{self, BACKUP_FILE, REPOSITORY, Variables};
 use std::collections::BTreeSet;
 
-const ENDPOINTS: &[&str] = &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
+pub(super) const ENDPOINTS: &[&str] = &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"];
 /// The variables of each set make sense only together, so they all come from one place.
 const SETS: [&[&str]; 3] = [
     &[
@@ -22,8 +22,9 @@ const SETS: [&[&str]; 3] = [
 pub(super) fn load(bucket: &str) -> Result<Variables, String> {
     let mut own = Variables::new();
     for (name, value) in std::env::vars_os() {
-        if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_")) {
-            own.insert(name.to_owned(), value.to_string_lossy().into_owned());
+        let value = value.to_string_lossy().trim().to_owned();
+        if let Some(name) = name.to_str().filter(|name| name.starts_with("AWS_") && !value.is_empty()) {
+            own.insert(name.to_owned(), value);
         }
     }
     let Some(path) = settings::find(BACKUP_FILE) else { return Ok(own) };
@@ -43,6 +44,10 @@ pub(super) fn load(bucket: &str) -> Result<Variables, String> {
             Ok(own)
         }
     }
+}
+
+pub(super) fn is_true(variables: &Variables, name: &str) -> bool {
+    variables.get(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 fn merge(own: Variables, mut installed: Variables, bucket: &str) -> Variables {
