@@ -228,3 +228,15 @@ fn reads_that_block_or_follow_client_caching_in_a_transaction_are_invalidated() 
     cache.reader.transaction(&["CLIENT CACHING YES", "GET key"]);
     assert_eq!(next_payload(&mut cache.invalidations), Value::Nil);
 }
+
+#[test]
+fn client_can_track_thousands_of_prefixes() {
+    let cluster = catstore_harness::Cluster::start();
+    let track = |count: usize| {
+        let prefixes = String::from_iter((0..count).map(|number| format!(" PREFIX user:{number}:")));
+        let mut redis = Redis::connect(cluster.server.port).unwrap();
+        redis.query(&format!("CLIENT TRACKING ON BCAST{prefixes}")).unwrap()
+    };
+    assert_eq!(track(16_384), Value::ok());
+    track(16_385).assert_error("16384");
+}

@@ -14,7 +14,6 @@ const MAX_PREFIX_BYTES: usize = 256;
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
 pub(super) fn configure(session: &mut Session, args: &Args<'_>) -> CommandResult {
-    args.check_count()?;
     let mut broadcast = false;
     let mut opt_in = false;
     let mut opt_out = false;
@@ -183,14 +182,6 @@ pub(super) fn describe(session: &Session) -> Reply {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    #[test]
-    fn client_can_track_thousands_of_prefixes() {
-        let prefixes = Vec::from_iter((0..=MAX_PREFIXES).map(|number| format!("user:{number}:")));
-        let prefixes = Vec::from_iter(prefixes.iter().map(String::as_bytes));
-        assert_eq!(add_prefixes(&[], &prefixes[..10_000]).unwrap().len(), 10_000);
-        assert!(add_prefixes(&[], &prefixes).is_err());
-    }
 
     proptest! {
         #[test]
