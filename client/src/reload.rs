@@ -96,8 +96,17 @@ impl<T> fmt::Debug for Reloadable<T> {
 
 /// Decodes a file as an editor has saved it: as UTF-8, or with a byte order mark also as UTF-16. A file that was joined
 /// from several can have a mark in any line. An invalid sequence, which may be in a comment, becomes U+FFFD.
-pub fn decode_text(bytes: &[u8]) -> String {
-    encoding_rs::UTF_8.decode(bytes).0.replace('\u{feff}', "")
+/// Every line break becomes `\n`.
+///
+/// # Errors
+///
+/// Fails if the text has a NUL, as it does in UTF-16 without a mark.
+pub fn decode_text(bytes: &[u8]) -> io::Result<String> {
+    let text = encoding_rs::UTF_8.decode(bytes).0;
+    if text.contains('\0') {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it looks like UTF-16; save it as UTF-8"));
+    }
+    Ok(text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n"))
 }
 
 /// Reads a file with tokens or in PEM format, as [`decode_text`] does. Each line ends with `\n`, and has no whitespace
@@ -105,9 +114,9 @@ pub fn decode_text(bytes: &[u8]) -> String {
 ///
 /// # Errors
 ///
-/// Those of [`std::fs::read`].
+/// Those of [`std::fs::read`] and [`decode_text`].
 pub fn read_text(path: &Path) -> io::Result<String> {
-    Ok(decode_text(&std::fs::read(path)?).lines().flat_map(|line| [line.trim(), "\n"]).collect())
+    Ok(decode_text(&std::fs::read(path)?)?.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
 
 fn read(paths: &[PathBuf]) -> Result<String> {

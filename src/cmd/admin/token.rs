@@ -182,7 +182,7 @@ fn parse_shared_name(name: &str) -> Result<String, &'static str> {
 /// that every user could read becomes private.
 pub(super) fn write_file(path: &Path, lines: &str, mode: u32, should_append: bool) -> Result<()> {
     let earlier = if should_append { fs::read(path).unwrap_or_default() } else { Vec::new() };
-    if earlier.starts_with(b"\xff\xfe") || earlier.starts_with(b"\xfe\xff") {
+    if earlier.contains(&0) {
         let detail = format!("cannot add to {}, which is in UTF-16", path.display());
         return Err(Error::new(ErrorCode::Usage, detail).hint("save it as UTF-8"));
     }

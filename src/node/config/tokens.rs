@@ -177,15 +177,19 @@ pub fn parse_name(name: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Guesses whether `text` is the token file of any node or client. The length limits rule out ordinary text such
-/// as `read me`, and data that is one long word.
+/// Guesses whether `text` is the token file of any node or client, or has the token of a database anywhere. The
+/// length limits rule out ordinary text such as `read me`, and data that is one long word.
 pub fn looks_like_token_file(text: &str) -> bool {
     let has_role_and_token = |line: &str| {
         line.contains(char::is_whitespace)
             && parse_line(line).is_ok_and(|entry| entry.token.len() >= MIN_TOKEN_LEN)
     };
-    entries(text).any(|(_, line)| has_role_and_token(line) || parse_declared_line(line).is_ok())
-        || Tokens::parse(text).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
+    let mut words = text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
+    // A comment may follow a token by mistake.
+    let uncommented = String::from_iter(text.lines().flat_map(|line| line.split('#').take(1).chain(["\n"])));
+    words.any(|word| is_database_token(word.as_bytes()) && parse_declared_line(word).is_ok())
+        || text.lines().chain(uncommented.lines()).any(|line| has_role_and_token(line.trim()))
+        || Tokens::parse(&uncommented).is_ok_and(|tokens| tokens.has_admin() && tokens.own.len() <= 128)
 }
 
 /// Returns the lines that are neither empty nor comments, with their line numbers.
@@ -204,6 +208,9 @@ struct TokenEntry<'a> {
 /// token.
 fn parse_line(line: &str) -> Result<TokenEntry<'_>, &'static str> {
     let mut fields: Vec<&str> = line.split_whitespace().collect();
+    if fields.contains(&"#") {
+        return Err("a comment needs a line of its own");
+    }
     let name = fields.pop_if(|field| field.starts_with(NAME_FIELD));
     let name = name.map(|field| parse_name(&field[NAME_FIELD.len()..])).transpose()?;
     if fields.iter().any(|field| field.starts_with(NAME_FIELD)) {

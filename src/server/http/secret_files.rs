@@ -45,7 +45,8 @@ pub fn reason_to_reject(
     let mut start = Vec::new();
     file.take(SCAN_LEN).read_to_end(&mut start)?;
     file.rewind()?;
-    let text = decode_text(&start);
+    // A secret is ASCII, so without these bytes it reads the same in every form of Unicode, and in a mix of them.
+    let text = decode_text(&Vec::from_iter(start.iter().copied().filter(|byte| (1..0xfe).contains(byte))))?;
     if is_private_key(path, &start, &text) {
         return Ok(Some("it contains a private key"));
     }

@@ -92,7 +92,8 @@ impl Files {
         if metadata.is_dir() {
             return Ok(Files { inputs: open_directory(Path::new(path))?, is_directory: true });
         }
-        if [".base.aof", ".incr.aof", ".manifest"].iter().any(|suffix| path.ends_with(suffix)) {
+        let name = path.trim_end_matches(".gz");
+        if [".base.aof", ".incr.aof", ".manifest"].iter().any(|suffix| name.ends_with(suffix)) {
             return Err(part_of_directory());
         }
         let mut start = Vec::new();
@@ -331,14 +332,18 @@ fn open_directory(dir: &Path) -> Result<Vec<Input>> {
             Error::new(ErrorCode::Usage, detail).hint("give an appendonlydir, an RDB file or a redis:// URL")
         );
     };
-    let text = File::open(manifest)
-        .and_then(|file| io::read_to_string(file.take(MAX_MANIFEST_BYTES)))
+    let mut bytes = Vec::new();
+    File::open(manifest)
+        .and_then(|file| file.take(MAX_MANIFEST_BYTES).read_to_end(&mut bytes))
         .map_err(unreadable)?;
+    let text = crate::reload::decode_text(&bytes).map_err(unreadable)?;
     let corrupt =
         || Error::new(ErrorCode::Corrupt, "the manifest is malformed or truncated; nothing was imported");
     let mut base = Vec::new();
     let mut increments = Vec::new();
-    for line in text.strip_suffix('\n').ok_or_else(corrupt)?.lines().filter(|line| !line.starts_with('#')) {
+    // As for Redis, a last line without its end shows that the file was cut short.
+    let lines = text.trim_end_matches([' ', '\t']).strip_suffix('\n').ok_or_else(corrupt)?.lines();
+    for line in lines.map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (name, rest) =
             line.strip_prefix("file ").and_then(|line| line.rsplit_once(" seq ")).ok_or_else(corrupt)?;
         let name = Some(name.trim_matches('"')).filter(|name| !name.contains('/')).ok_or_else(corrupt)?;

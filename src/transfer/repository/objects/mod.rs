@@ -76,7 +76,10 @@ impl Objects {
     pub fn open(location: &Path) -> Result<Objects> {
         let name = sanitize(&location.to_string_lossy());
         let unusable = |reason: &dyn std::fmt::Display| {
-            Error::new(ErrorCode::Usage, format!("cannot use {name}: {reason}"))
+            Error::new(
+                ErrorCode::Usage,
+                format!("cannot use {}: {reason}", crate::client::hide_credentials(&name)),
+            )
         };
         let store = match name.split_once("://") {
             Some(("s3", path)) => {

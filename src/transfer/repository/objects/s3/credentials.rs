@@ -17,6 +17,7 @@ use url::Url;
 const CONTAINER_URL: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
 /// Where ECS and EKS serve the keys of a container without TLS.
 const CONTAINER_HOSTS: [&str; 4] = ["localhost", "169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
+const METADATA_URL: &str = "AWS_EC2_METADATA_SERVICE_ENDPOINT";
 const METADATA_OVER_IPV6: &str = "http://[fd00:ec2::254]";
 
 /// The service that issues the keys.
@@ -37,6 +38,12 @@ pub(super) fn choose_issuer(
     if has("AWS_WEB_IDENTITY_TOKEN_FILE") && !has("AWS_ROLE_ARN") {
         return Err("AWS_WEB_IDENTITY_TOKEN_FILE needs AWS_ROLE_ARN".to_owned());
     }
+    let sts = variables.get("AWS_ENDPOINT_URL_STS");
+    if has("AWS_WEB_IDENTITY_TOKEN_FILE") && sts.is_some_and(|url| !url.starts_with("https:")) {
+        return Err("a web identity needs STS at an https:// URL; set AWS_ENDPOINT_URL_STS, or give the \
+                    bucket's URL in AWS_ENDPOINT_URL_S3"
+            .to_owned());
+    }
     if has("AWS_WEB_IDENTITY_TOKEN_FILE") || has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI") {
         return Ok((builder, Issuer::Named));
     }
@@ -44,6 +51,8 @@ pub(super) fn choose_issuer(
         if !Url::parse(url).is_ok_and(|url| is_private(&url)) {
             return Err(format!("{CONTAINER_URL} must start with https://, or name this machine"));
         }
+        let token = ContainerToken::new(variables).read();
+        token.map_err(|error| format!("cannot read AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE: {error}"))?;
         // The transport replaces this empty token.
         return Ok((
             builder.with_config(AmazonS3ConfigKey::ContainerAuthorizationTokenFile, "/dev/null"),
@@ -58,7 +67,8 @@ pub(super) fn choose_issuer(
     let is_ipv6 = variables
         .get("AWS_EC2_METADATA_SERVICE_ENDPOINT_MODE")
         .is_some_and(|mode| mode.eq_ignore_ascii_case("ipv6"));
-    let endpoint = variables.get("AWS_EC2_METADATA_SERVICE_ENDPOINT").map(|url| url.trim_end_matches('/'));
+    let endpoint = variables.get(METADATA_URL).map(|url| url.trim_end_matches('/'));
+    endpoint.map(|url| super::check_setting(METADATA_URL, url)).transpose()?;
     Ok(match endpoint.or(is_ipv6.then_some(METADATA_OVER_IPV6)) {
         Some(endpoint) => (builder.with_metadata_endpoint(endpoint), Issuer::Machine),
         None => (builder, Issuer::Machine),

@@ -56,8 +56,8 @@ impl Bucket {
         let profile_keys = profile::apply(&mut variables)?;
         let mut builder = AmazonS3Builder::new().with_client_options(client_options(&variables)?);
         for (name, value) in &variables {
-            check_setting(name, value)?;
             if let Ok(key) = name.to_ascii_lowercase().parse() {
+                check_setting(name, value)?;
                 builder = builder.with_config(key, value);
             }
         }

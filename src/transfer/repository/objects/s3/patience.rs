@@ -210,6 +210,6 @@ impl Patience {
                 path.display()
             ));
         }
-        Error::new(ErrorCode::Io, detail).hint("check the bucket and the AWS_* variables")
+        Error::new(ErrorCode::Io, detail).hint("check the bucket, the AWS_* variables and the AWS profile")
     }
 }

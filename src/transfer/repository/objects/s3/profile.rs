@@ -41,8 +41,8 @@ pub(super) fn apply(variables: &mut Variables) -> Result<Option<AwsCredentialPro
     let name = chosen.as_deref().unwrap_or("default");
     let profile = match read(name, variables) {
         // A service may have no access to its home directory.
-        Ok(profile) if profile.is_empty() && chosen.is_some() => Err("is in no readable file".to_owned()),
-        outcome => outcome,
+        Ok(None) if chosen.is_some() => Err("is in no readable file".to_owned()),
+        outcome => outcome.map(Option::unwrap_or_default),
     };
     let profile = profile.map_err(|reason| format!("the AWS profile {name} {reason}; check AWS_PROFILE"))?;
     for (setting, names) in SETTINGS {
@@ -81,27 +81,38 @@ pub(super) fn apply(variables: &mut Variables) -> Result<Option<AwsCredentialPro
     Ok(Some(Arc::new(RotatingKeys { profile: name.to_owned(), variables: variables.clone(), last })))
 }
 
-fn read(name: &str, variables: &Variables) -> Result<Profile, String> {
+fn read(name: &str, variables: &Variables) -> Result<Option<Profile>, String> {
     let config = read_file("config", variables.get("AWS_CONFIG_FILE"))?;
     let credentials = read_file("credentials", variables.get("AWS_SHARED_CREDENTIALS_FILE"))?;
-    let mut profile = parse(&config, "profile", name);
-    profile.extend(parse(&credentials, "profile", name));
-    if let Some(services) = profile.get("services") {
-        let settings = parse(&config, "services", services);
-        if settings.is_empty() {
-            return Err(format!("refers to [services {services}], which is missing or empty"));
+    let is_default = |section: &str| name == "default" && section == name;
+    let settings = parse(&config, |section| is_default(section) || is_named(section, "profile", name));
+    let secrets = parse(&credentials, |section| section == name);
+    let mut profile = match (settings, secrets) {
+        (Some(mut settings), Some(secrets)) => {
+            // A token belongs to the keys in its own file.
+            if secrets.contains_key("aws_access_key_id") {
+                settings.remove("aws_session_token");
+            }
+            settings.into_iter().chain(secrets).collect()
         }
+        (Some(only), None) | (None, Some(only)) => only,
+        (None, None) => return Ok(None),
+    };
+    if let Some(services) = profile.get("services") {
+        let settings = parse(&config, |section| is_named(section, "services", services))
+            .ok_or_else(|| format!("refers to [services {services}], which is missing"))?;
         profile.extend(settings.into_iter().map(|(setting, value)| (format!("services.{setting}"), value)));
     }
-    Ok(profile)
+    Ok(Some(profile))
 }
 
 /// Reads the file at `path`, or else `~/.aws/NAME`. One that is out of reach is empty.
 fn read_file(name: &str, path: Option<&String>) -> Result<String, String> {
-    let in_home = || Some(std::env::home_dir()?.join(".aws").join(name));
-    let Some(path) = path.map(PathBuf::from).or_else(in_home) else { return Ok(String::new()) };
-    match std::fs::read(&path) {
-        Ok(bytes) => Ok(decode_text(&bytes)),
+    let path = PathBuf::from(path.cloned().unwrap_or_else(|| format!("~/.aws/{name}")));
+    let in_home = path.strip_prefix("~").map(|rest| Some(std::env::home_dir()?.join(rest)));
+    let Some(path) = in_home.unwrap_or(Some(path.clone())) else { return Ok(String::new()) };
+    match std::fs::read(&path).and_then(|bytes| decode_text(&bytes)) {
+        Ok(text) => Ok(text),
         Err(error)
             if matches!(
                 error.kind(),
@@ -114,36 +125,48 @@ fn read_file(name: &str, path: Option<&String>) -> Result<String, String> {
     }
 }
 
-/// Returns the settings in the sections `[NAME]` and `[KIND NAME]`. The lines that are indented below a setting without
-/// a value are nested in it.
-fn parse(text: &str, kind: &str, name: &str) -> Profile {
-    let mut profile = Profile::new();
-    let mut is_selected = false;
+/// Returns whether `section` is `KIND NAME`.
+fn is_named(section: &str, kind: &str, name: &str) -> bool {
+    let words = section.split_once(char::is_whitespace);
+    words.is_some_and(|(first, rest)| first == kind && rest.trim().trim_matches(['"', '\'']) == name)
+}
+
+/// Returns the settings of the wanted section, if there is one, with those that it inherits from `[DEFAULT]`.
+fn parse(text: &str, is_wanted: impl Fn(&str) -> bool) -> Option<Profile> {
+    let own = parse_sections(text, &is_wanted)?;
+    Some(parse_sections(text, &|section| section == "DEFAULT").into_iter().flatten().chain(own).collect())
+}
+
+/// The lines that are indented below a setting without a value are nested in it.
+fn parse_sections(text: &str, is_wanted: &dyn Fn(&str) -> bool) -> Option<Profile> {
+    let mut found: Option<Profile> = None;
+    let mut profile = None;
     let mut parent: Option<(usize, String)> = None;
     for whole in text.lines() {
         let line = whole.trim();
         let indent = whole.len() - whole.trim_start().len();
         if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            let own_name = section.trim().strip_prefix(kind).filter(|rest| rest.starts_with([' ', '\t']));
-            is_selected = own_name.unwrap_or(section).trim().trim_matches('"') == name;
+            profile = if is_wanted(section.trim()) { Some(found.get_or_insert_default()) } else { None };
             parent = None;
-        } else if is_selected
+        } else if let Some(profile) = &mut profile
             && !line.starts_with(['#', ';'])
-            && let Some((setting, value)) = line.split_once('=')
+            && let Some((setting, value)) = line.split_once(['=', ':'])
         {
             parent.take_if(|(outer, _)| indent <= *outer);
             let setting = setting.trim().to_ascii_lowercase();
-            match (&parent, value.split_whitespace().next()) {
-                (None, None) => parent = Some((indent, setting)),
-                (None, Some(value)) => drop(profile.insert(setting, value.to_owned())),
-                (Some((_, outer)), Some(value)) => {
+            let words =
+                value.split_inclusive(char::is_whitespace).take_while(|word| !word.starts_with(['#', ';']));
+            match (&parent, String::from_iter(words).trim()) {
+                (None, "") => parent = Some((indent, setting)),
+                (Some(_), "") => {}
+                (None, value) => drop(profile.insert(setting, value.to_owned())),
+                (Some((_, outer)), value) => {
                     drop(profile.insert(format!("{outer}.{setting}"), value.to_owned()))
                 }
-                (Some(_), None) => {}
             }
         }
     }
-    profile
+    found
 }
 
 fn keys(profile: &Profile) -> Option<Arc<AwsCredential>> {
@@ -175,7 +198,7 @@ impl CredentialProvider for RotatingKeys {
         Self: 'future,
     {
         let mut last = self.last.lock();
-        if let Some(current) = read(&self.profile, &self.variables).ok().as_ref().and_then(keys) {
+        if let Some(current) = read(&self.profile, &self.variables).ok().flatten().as_ref().and_then(keys) {
             *last = current;
         }
         Box::pin(future::ready(Ok(Arc::clone(&last))))

@@ -186,3 +186,28 @@ fn endpoints_resolve_as_in_the_aws_cli() {
         assert!(resolve("AWS_PROFILE=lost").unwrap_err().contains("[services none]"));
     }
 }
+
+#[test]
+fn profiles_are_read_as_the_aws_cli_reads_them() {
+    let [config, credentials] = [(); 2].map(|()| tempfile::NamedTempFile::new().unwrap());
+    let settings = "[DEFAULT]\nregion: inherited\n[profile 'p']\nca_bundle = /My Certs/ca.pem # ours\n\
+        aws_session_token = old\n[p]\nregion = stray\n[profile empty]\n[profile role]\nrole_arn: r";
+    std::fs::write(&config, settings).unwrap();
+    std::fs::write(&credentials, "[p]\raws_access_key_id: id\raws_secret_access_key=a:b").unwrap();
+    let files = format!(
+        "AWS_CONFIG_FILE={} AWS_SHARED_CREDENTIALS_FILE={}",
+        config.path().display(),
+        credentials.path().display()
+    );
+    let mut resolved = variables(&format!("{files} AWS_PROFILE=p"));
+    let keys = run(profile::apply(&mut resolved).unwrap().unwrap().get_credential()).unwrap();
+    assert_eq!((&*keys.key_id, &*keys.secret_key, &keys.token), ("id", "a:b", &None));
+    assert_eq!([&resolved["AWS_REGION"], &resolved["AWS_CA_BUNDLE"]], ["inherited", "/My Certs/ca.pem"]);
+
+    let apply = |name: &str| profile::apply(&mut variables(&format!("{files} AWS_PROFILE={name}")));
+    assert!(apply("empty").unwrap().is_none());
+    assert!(apply("role").unwrap_err().contains("role_arn"));
+    std::fs::write(&credentials, "[\0p\0]\0").unwrap();
+    assert!(apply("p").unwrap_err().contains("UTF-16"));
+    assert!(open(&Mock::bucket(), &format!("{KEYS} AWS_ENDPOINT_URL_DYNAMODB=localhost:8000")).is_ok());
+}
