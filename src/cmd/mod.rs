@@ -227,6 +227,7 @@ impl Cli {
     ///
     /// Returns clap's error for invalid usage, and for `--help` and `--version`.
     pub fn parse_args() -> Result<Cli, clap::Error> {
+        reject_carriage_returns()?;
         match ignore_unset_env(Cli::command()).try_get_matches() {
             Ok(matches) => {
                 reject_late_verb(&matches)?;
@@ -328,6 +329,23 @@ impl Cli {
             _ => false,
         }
     }
+}
+
+/// A shell that reads a file with Windows line endings leaves a carriage return in every variable. In `CATSTORE_DATA`,
+/// that names another directory. Either of the two may hold the data, so dropping it would be a guess.
+fn reject_carriage_returns() -> Result<(), clap::Error> {
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        if name.starts_with("CATSTORE_")
+            && name != "CATSTORE_MASTER"
+            && value.as_encoded_bytes().ends_with(b"\r")
+        {
+            let message =
+                format!("{name} ends with a carriage return; save its file without Windows line endings");
+            return Err(Cli::command().error(ErrorKind::InvalidValue, message));
+        }
+    }
+    Ok(())
 }
 
 fn ignore_unset_env(command: clap::Command) -> clap::Command {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 /// The longest duration, a hundred years.
 pub const MAX: Duration = Duration::from_hours(36_500 * 24);
+const OUT_OF_RANGE: &str = "expected a duration from 1ms to 36500d";
 pub const AMBIGUOUS_UNIT: &str = "that could mean minutes or months; write min or months";
 
 /// Parses a duration of at least a millisecond. A bare number is in seconds. The error does not quote `text`.
@@ -11,14 +12,21 @@ pub fn parse(text: &str) -> Result<Duration, String> {
     if units(text).any(|unit| unit == "M") {
         return Err(AMBIGUOUS_UNIT.to_owned());
     }
-    // `humantime` would read `1 30m` as 130 minutes.
-    if text.split(char::is_alphabetic).any(|number| number.trim().contains(char::is_whitespace)) {
+    // `humantime` panics if the sum overflows, which takes more digits than this.
+    if text.bytes().filter(u8::is_ascii_digit).count() > 16 {
+        return Err(OUT_OF_RANGE.to_owned());
+    }
+    // It would read `1 30m` as 130 minutes.
+    if text
+        .split(char::is_alphabetic)
+        .any(|number| number.trim_matches([' ', ',']).trim().contains(char::is_whitespace))
+    {
         return Err("expected a unit after each number".to_owned());
     }
     let default_unit = if units(text).next().is_none() { "s" } else { "" };
     match humantime::parse_duration(&(text.trim().to_ascii_lowercase() + default_unit)) {
         Ok(duration) if (Duration::from_millis(1)..=MAX).contains(&duration) => Ok(duration),
-        Ok(_) => Err("expected a duration from 1ms to 36500d".to_owned()),
+        Ok(_) => Err(OUT_OF_RANGE.to_owned()),
         Err(_) => Err("expected a duration such as 500ms, 90s, 5min, 1h30m or 7d".to_owned()),
     }
 }
@@ -64,6 +72,7 @@ mod tests {
             "1 2",
             "1 2s",
             "36501d",
+            "18446744073709551615s1000ms",
             "999999999999999999d",
             "１s",
         ] {

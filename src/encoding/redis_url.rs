@@ -26,12 +26,9 @@ impl RedisUrl {
     pub fn parse(text: &str, default_port: u16) -> Result<RedisUrl, &'static str> {
         const UNESCAPED: &str = "check its host and its port, and percent-encode /, ? and # in its password";
         let url = Url::parse(text).map_err(|_| UNESCAPED)?;
-        let has_tls = has_tls(url.scheme()).ok_or("it must start with redis://, rediss:// or valkey://")?;
-        // Such a character ends the host early, which would send the rest of the password elsewhere.
-        let has_credentials = !url.username().is_empty() || url.password().is_some();
-        if url.fragment().is_some()
-            || !has_credentials && url.query().is_some_and(|query| query.contains('@'))
-        {
+        let mut has_tls =
+            has_tls(url.scheme()).ok_or("it must start with redis://, rediss:// or valkey://")?;
+        if url.fragment().is_some() {
             return Err(UNESCAPED);
         }
         let host = url.host_str().filter(|host| !host.is_empty()).ok_or("it has no host")?;
@@ -45,6 +42,9 @@ impl RedisUrl {
                 "db" | "database" => numbers.push(value.into_owned()),
                 "username" if !value.is_empty() => user = user.or(Some(value.as_bytes().to_vec())),
                 "password" if !value.is_empty() => password = password.or(Some(value.as_bytes().to_vec())),
+                "ssl" | "tls" => has_tls |= !["false", "no", "0"].contains(&&*value.to_ascii_lowercase()),
+                // A `?` in a password ends the host early, which would send the rest elsewhere.
+                _ if name.contains('@') || value.contains('@') => return Err(UNESCAPED),
                 _ => {}
             }
         }
@@ -87,6 +87,7 @@ mod tests {
             ("valkey://:p%2F%40@[::1]:2/3/", "[::1]:2", "p/@", Some(3)),
             (" redis://u:p@q%@cats/0\r\n", "cats:1", "p@q%", Some(0)),
             ("rediss://cats?socket_timeout=5&db=2&password=p", "cats:1", "p", Some(2)),
+            ("redis://cats?password=p@q", "cats:1", "p@q", None),
             ("redis://cats/2?%64b=2", "cats:1", "", Some(2)),
         ] {
             let url = RedisUrl::parse(text, 1).unwrap();
@@ -97,10 +98,30 @@ mod tests {
     }
 
     #[test]
+    fn an_option_can_turn_tls_on_but_not_off() {
+        for (text, has_tls) in [
+            ("redis://cats?ssl=True", true),
+            ("redis://cats?tls", true),
+            ("redis://cats?ssl=false", false),
+            ("rediss://cats?ssl=false", true),
+        ] {
+            assert_eq!(RedisUrl::parse(text, 1).unwrap().has_tls, has_tls, "{text}");
+        }
+    }
+
+    #[test]
     fn ambiguous_urls_are_refused() {
-        for rest in
-            ["", "cats/1?db=2", "cats/x", "cats:x", "u:1/p@cats", "u:1?p@cats", "u:1#p@cats", "u:p/q@cats"]
-        {
+        for rest in [
+            "",
+            "cats/1?db=2",
+            "cats/x",
+            "cats:x",
+            "u:1/p@cats",
+            "u:1?p@cats",
+            "u:1#p@cats",
+            "u:p/q@cats",
+            ":p@q?r@cats",
+        ] {
             assert!(RedisUrl::parse(&format!("redis://{rest}"), 1).is_err(), "{rest}");
         }
     }

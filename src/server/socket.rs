@@ -223,7 +223,7 @@ fn decline_upgrade(head: &mut [u8]) {
     while let Some(end) = memchr::memchr(b'\n', rest) {
         rest = &mut rest[end + 1..];
         if rest.get(..NAME.len()).is_some_and(|name| name.eq_ignore_ascii_case(NAME))
-            && let Some(end) = memchr::memchr(b'\r', rest)
+            && let Some(end) = memchr::memchr2(b'\r', b'\n', rest)
         {
             let options = rest[NAME.len()..end].split_mut(|byte| *byte == b',');
             for option in options.filter(|option| option.trim_ascii().eq_ignore_ascii_case(b"upgrade")) {

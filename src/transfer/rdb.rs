@@ -1,6 +1,6 @@
 //! Imports and exports RDB files, the snapshots of Redis and Valkey.
 
-use super::backup::Format;
+use super::backup::{Format, Needs};
 use super::libraries;
 use super::liveness::Liveness;
 use super::loader::{Incoming, Loader, Rejection, matches_pattern, redis_key};
@@ -373,6 +373,7 @@ pub struct RdbFile<S> {
     writer: Option<FileWriter>,
     encoder: Encoder<S>,
     is_within_value: bool,
+    needs: Needs,
 }
 
 impl<S: Spool> RdbFile<S> {
@@ -394,6 +395,7 @@ impl<S: Spool> RdbFile<S> {
             writer: None,
             encoder,
             is_within_value: false,
+            needs: Needs::default(),
         }
     }
 
@@ -457,6 +459,8 @@ impl<S: Spool> Format for RdbFile<S> {
             let value_type = rdb::type_of(info.key_type, has_field_ttls.then_some(self.dialect));
             let (database, name) = split_database(&info.key);
             let number = self.numbering.shown(database);
+            self.needs.field_ttls |= has_field_ttls;
+            self.needs.more_databases |= number > 15;
             writer.begin_key(out, (number, name), value_type, expires_at_ms)?;
             self.encoder.begin(&mut writer.through(out), value_type, length)?;
         }
@@ -478,6 +482,14 @@ impl<S: Spool> Format for RdbFile<S> {
     ) -> io::Result<()> {
         self.catalogs.insert(owner, catalog.clone());
         if self.choice == LibraryChoice::All { self.library_sources().map(drop) } else { Ok(()) }
+    }
+
+    fn needs(&self) -> Needs {
+        let calls_server = |source: &[u8]| {
+            let calls = ["server.register_function", "server.call", "server.pcall"];
+            calls.iter().any(|call| memchr::memmem::find(source, call.as_bytes()).is_some())
+        };
+        Needs { name_server: self.library_sources().into_iter().flatten().any(calls_server), ..self.needs }
     }
 
     fn finish(mut self, out: &mut dyn Write) -> io::Result<()> {

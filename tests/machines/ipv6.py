@@ -4,6 +4,7 @@ Usage (as root), with a Python that has redis-py: python -m tests.machines.ipv6
 """
 
 import contextlib
+import functools
 import itertools
 
 from redis import RedisCluster, RedisError, Sentinel
@@ -60,7 +61,7 @@ def fail_over(by_name):
 
         def write_with_both():
             for name, _ in itertools.product(clients, range(50)):
-                wait_until(f"the {name} client writes", lambda: write(name))
+                wait_until(f"the {name} client writes", functools.partial(write, name))
 
         write_with_both()
         leader = sentinel.discover_master("mymaster")[0]

@@ -11,7 +11,7 @@ use crate::encoding::{duration, text};
 use crate::error::{Error, ErrorCode, Result};
 use crate::kv::rdb::{Dialect, Trailers};
 use crate::system::{lower_thread_priority, service_manager};
-use crate::transfer::backup::{Archive, Backup, Format, Totals};
+use crate::transfer::backup::{Archive, Backup, Format, Needs, Totals};
 use crate::transfer::libraries::owner_for;
 use crate::transfer::rdb::{LibraryChoice, RdbFile, SPOOL_MEMORY_BYTES};
 use crate::transfer::repository::archiver;
@@ -178,6 +178,12 @@ fn parse_keep(text: &str) -> Result<Duration, String> {
 impl ExportArgs {
     /// Writes the RDB file.
     pub fn run(self) -> Result<()> {
+        if Objects::is_repository(&self.file) {
+            return Err(Error::new(
+                ErrorCode::Usage,
+                "an export is one local file, not a directory or a bucket",
+            ));
+        }
         let database = self.client.find_database(self.db.as_deref())?;
         let dialect = if self.valkey { Dialect::Valkey } else { Dialect::Redis };
         let client = self.client.connect_patiently()?;
@@ -195,9 +201,10 @@ impl ExportArgs {
         let keys = Keys { client: &self.client, prefix: &[], databases: numbering.databases() };
         let totals = keys.save(format, Some(&self.file))?;
 
-        // A script has been given its options, but cannot know that a field has got a TTL since.
-        let readers = describe_readers(dialect, trailers, totals.has_field_ttls);
-        if totals.has_field_ttls && !self.valkey {
+        // A script has been given its options, but cannot know what the data has come to need since.
+        let needs = totals.needs;
+        let readers = describe_readers(dialect, trailers, needs);
+        if needs.more_databases || (needs.field_ttls || needs.name_server) && !self.valkey {
             output::eprint_line(readers);
         } else {
             output::eprint_if_terminal(readers);
@@ -207,8 +214,8 @@ impl ExportArgs {
 }
 
 /// Names the oldest servers that load an exported file.
-fn describe_readers(dialect: Dialect, trailers: Option<Trailers>, has_field_ttls: bool) -> String {
-    let (redis, valkey) = match (trailers, dialect, has_field_ttls) {
+fn describe_readers(dialect: Dialect, trailers: Option<Trailers>, needs: Needs) -> String {
+    let (redis, valkey) = match (trailers, dialect, needs.field_ttls) {
         (Some(Trailers::Current), ..) => ("8.8", "9.1"),
         (_, Dialect::Redis, false) => ("7.0", "7.2"),
         _ => ("7.4", "9.0"),
@@ -218,13 +225,25 @@ fn describe_readers(dialect: Dialect, trailers: Option<Trailers>, has_field_ttls
     } else {
         "and later"
     };
-    match (dialect, has_field_ttls) {
-        (Dialect::Valkey, _) => format!("the file loads in Valkey {valkey} {later}"),
-        (Dialect::Redis, false) => format!("the file loads in Redis {redis}, Valkey {valkey} {later}"),
-        (Dialect::Redis, true) => format!(
-            "hash fields have TTLs, so the file loads only in Redis {redis} {later}; for Valkey {valkey}, add --valkey"
+    let readers = match (dialect, needs.field_ttls, needs.name_server) {
+        (Dialect::Valkey, ..) => format!("the file loads in Valkey {valkey} {later}"),
+        (Dialect::Redis, false, false) => format!("the file loads in Redis {redis}, Valkey {valkey} {later}"),
+        (Dialect::Redis, false, true) => {
+            format!(
+                "a library uses `server`, which Redis lacks, so the file is only for Valkey {valkey} {later}"
+            )
+        }
+        (Dialect::Redis, true, false) => format!(
+            "hash fields have TTLs, so the file loads only in Redis {redis} {later}; for Valkey {valkey}, \
+             add --valkey"
         ),
-    }
+        (Dialect::Redis, true, true) => {
+            "a library uses `server`, which Redis lacks, and hash fields have TTLs; add --valkey".to_owned()
+        }
+    };
+    const NUMBERS: &str = "\nit has databases above 15, so the server needs `databases 255`; \
+                           with --db NAME, that database becomes number 0";
+    if needs.more_databases { readers + NUMBERS } else { readers }
 }
 
 /// The keys to write.

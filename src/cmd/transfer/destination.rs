@@ -86,7 +86,13 @@ pub fn complete_family(client: &Client, parent: u8, numbers: &[u8]) -> Result<Nu
     for name in missing.into_iter().map(name_of) {
         let created =
             client.create_sub_database(&NewDatabase { name: name.clone(), ..NewDatabase::default() });
-        let created = created.map_err(|error| error.context(&format!("cannot create database {name}")))?;
+        let created = created.map_err(|error| {
+            let error = error.context(&format!("cannot create database {name}"));
+            if error.code() != ErrorCode::Forbidden {
+                return error;
+            }
+            error.hint(format!("an administrator must first run `catstore database create {name}`"))
+        })?;
         wait_until_settled(client, created.database.number)?;
         output::eprint_line(format!(
             "created database {name}; `catstore database set {name} --max-size BYTES` gives it a limit"

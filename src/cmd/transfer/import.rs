@@ -7,6 +7,7 @@ use crate::client::Client;
 use crate::cluster::topology::SavedDatabases;
 use crate::cmd::options::{ClientArgs, arg_bytes, parse_database};
 use crate::cmd::terminal::{output, progress};
+use crate::encoding::redis_url::RedisUrl;
 use crate::encoding::text;
 use crate::error::{Error, ErrorCode, Result};
 use crate::transfer::destination::Contents;
@@ -139,13 +140,15 @@ impl fmt::Debug for Args {
 impl Args {
     /// Runs the import or its subcommand, and prints the result.
     pub fn run(mut self) -> Result<()> {
-        // For the token of a database, that database is number 0.
+        // The token of a database has its own numbers, which stand for those of the source.
         if self.verb.is_none()
             && self.into_db.is_none()
             && !self.dry_run
             && self.client.has_database_token()?
         {
-            self.into_db = Some("0".to_owned());
+            let url = self.source.as_deref().and_then(|url| RedisUrl::parse(url, 0).ok());
+            let in_url = url.and_then(|url| url.database).unwrap_or(0);
+            self.into_db = Some(self.db.clone().unwrap_or_else(|| in_url.to_string()));
         }
         let source = self.source.as_deref().unwrap_or_default();
         match &self.verb {

@@ -403,13 +403,19 @@ pub(super) fn parse_moment(text: &str) -> Result<u64, String> {
     if lower_case == "now" {
         return Ok(wall_clock_ms());
     }
-    if let Some(age) = lower_case.strip_suffix("ago") {
+    if let Some(age) = lower_case.strip_suffix("ago")
+        && duration::units(age).next().is_some()
+    {
         return Ok(wall_clock_ms().saturating_sub(duration::parse(&text[..age.len()])?.as_millis() as u64));
     }
-    let time = text.parse::<DateTime<FixedOffset>>().ok();
+    let time = text
+        .parse::<DateTime<FixedOffset>>()
+        .or_else(|_| DateTime::parse_from_rfc2822(text))
+        .or_else(|_| DateTime::parse_from_str(text, "%F %T%.f%#z"))
+        .ok();
     time.and_then(|time| u64::try_from(time.timestamp_millis()).ok()).ok_or_else(|| {
-        "expected a time with its seconds and its zone, such as 2027-01-31T12:00:00Z, \
-         or one such as '5m ago'"
+        "expected a time in one of these forms: 2027-01-31T12:00:00Z, with a zone such as \
+         '2027-01-31 13:00:00 +01:00', or '5m ago'"
             .to_owned()
     })
 }
@@ -465,11 +471,14 @@ mod tests {
             "1970-01-01 01:00:00 UTC",
             "1970-01-01 01:00:00 +0000",
             "1970-01-01T02:00:00.000+01:00",
+            "1970-01-01 02:00:00+01",
+            "Thu, 01 Jan 1970 01:00:00 GMT",
             " 1970-01-01t01:00:00z\r",
         ] {
             assert_eq!(parse_moment(text), Ok(3_600_000), "{text}");
         }
         assert!(parse_moment("1970-01-01 01:00:00").unwrap_err().contains("zone"));
+        assert!(parse_moment("10 ago").is_err());
         assert!(parse_moment("2M ago").unwrap_err().contains("months"));
         assert!(parse_moment("2 Hours AGO").unwrap() < parse_moment("1h ago").unwrap());
     }

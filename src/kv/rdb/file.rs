@@ -51,9 +51,9 @@ pub fn seal_payload(payload: &mut Vec<u8>) {
 /// Checks the trailer of a payload. Returns the type and the encoded value, and the version.
 pub fn verify_payload(payload: &[u8]) -> Option<(&[u8], u16)> {
     let (body, [low, high, checksum @ ..]) = payload.split_last_chunk::<TRAILER_LEN>()?;
-    // Zero stands for no checksum. Redis replicates `HIMPORT SET` as such a payload.
-    let is_intact =
-        *checksum == [0; 8] || CRC.checksum(&payload[..body.len() + 2]).to_le_bytes() == *checksum;
+    // Zero stands for no checksum, as when Redis replicates `HIMPORT SET`, unless the version was zeroed with it.
+    let is_intact = *checksum == [0; 8] && *low != 0
+        || CRC.checksum(&payload[..body.len() + 2]).to_le_bytes() == *checksum;
     is_intact.then_some((body, u16::from_le_bytes([*low, *high])))
 }
 

@@ -142,6 +142,7 @@ fn what_catstore_lacks_is_named_and_spoils_no_other_key() {
 #[test]
 fn payload_may_have_no_checksum_but_no_wrong_one() {
     assert!(verify_payload(b"\x00\x01v\x0f\0\0\0\0\0\0\0\0\0").is_some());
+    assert!(verify_payload(b"\x00\x01\0\0\0\0\0\0\0\0\0\0\0").is_none());
     assert!(verify_payload(b"\x00\x01v\x0f\0\x01\0\0\0\0\0\0\0").is_none());
 }
 

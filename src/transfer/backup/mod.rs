@@ -66,6 +66,10 @@ pub trait Format {
         owner: LibraryOwner,
         catalog: &Catalog,
     ) -> io::Result<()>;
+    /// Returns what a reader of everything so far must support.
+    fn needs(&self) -> Needs {
+        Needs::default()
+    }
     /// Completes the file.
     fn finish(self, out: &mut dyn Write) -> io::Result<()>;
 }
@@ -76,7 +80,17 @@ pub struct Totals {
     pub keys: u64,
     /// The approximate size of the values.
     pub bytes: u64,
-    pub has_field_ttls: bool,
+    pub needs: Needs,
+}
+
+/// What not every Redis or Valkey supports with its default settings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Needs {
+    pub field_ttls: bool,
+    /// A database with a number above 15.
+    pub more_databases: bool,
+    /// A library that calls `server`, as only Valkey allows.
+    pub name_server: bool,
 }
 
 /// A file that is being written.
@@ -158,7 +172,8 @@ impl Backup<'_> {
                 }
             }
         }
-        let Destination { format, mut out, totals } = to;
+        let Destination { format, mut out, mut totals } = to;
+        totals.needs = format.needs();
         let file = format.finish(&mut out).and_then(|()| Ok(out.into_inner()?.target.file));
         Ok((file.map_err(write_error)?, totals))
     }
@@ -207,7 +222,6 @@ impl Backup<'_> {
             bar.inc(size);
             to.totals.keys += u64::from(fragment.is_last);
             to.totals.bytes += size;
-            to.totals.has_field_ttls |= fragment.has_field_ttls;
             to.format.write(&mut to.out, fragment, expires_at_ms).map_err(|error| self.write_error(error))
         })
     }

@@ -46,7 +46,10 @@ impl RedisServer {
         let RedisUrl { address, has_tls, mut user, password, database } =
             RedisUrl::parse(url, DEFAULT_PORT).map_err(invalid)?;
         let address = parse_address(&address).map_err(|_| invalid("its host or its port is invalid"))?;
-        let password = password.or(default_password.map(<[u8]>::to_vec)).or_else(|| user.take());
+        let password = password.or(default_password.map(<[u8]>::to_vec)).or_else(|| {
+            // As in `redis-cli`, `USER:@` is a user without a password, and `WORD@` a password.
+            if url.contains(":@") { user.as_ref().map(|_| Vec::new()) } else { user.take() }
+        });
         let tls = has_tls.then(|| tls_config(ca, identity)).transpose()?;
         Ok(RedisServer { address, database, tls, user, password })
     }

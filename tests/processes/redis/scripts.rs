@@ -330,8 +330,8 @@ fn scripts_and_functions_of_valkey_find_its_name_for_redis() {
     let cluster = catstore_harness::Cluster::start();
     let mut redis = connect(&cluster.server);
     assert_eq!(redis.call(&["EVAL", "return server.call('SET', KEYS[1], 'v')", "1", "k"]), Value::ok());
-    let library =
-        "#!lua name=l\nserver.register_function('f', function(keys) return server.pcall('GET', keys[1]) end)";
+    let library = "#!lua name=l\nlocal new = server.VALKEY_VERSION_NUM > 0\n\
+        server.register_function('f', function(keys) return server.pcall('GET', keys[1]) end)";
     assert_eq!(redis.call(&["FUNCTION", "LOAD", library]), bulk("l"));
     assert_eq!(redis.call(&["FCALL", "f", "1", "k"]), bulk("v"));
 }

@@ -364,6 +364,7 @@ local redis = {
     LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
     REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
     REDIS_VERSION = "7.4.0", REDIS_VERSION_NUM = 0x070400, SERVER_NAME = "catstore",
+    VALKEY_VERSION = "7.2.5", VALKEY_VERSION_NUM = 0x070205,
 }
 -- Scripts that were written for Valkey say `server`.
 globals.redis, globals.server = redis, redis
@@ -502,7 +503,8 @@ local function positional_arguments(name, callback)
 end
 
 -- What `redis` is while a library is being loaded.
-local loader = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM SERVER_NAME")
+local loader = pick(redis, "log LOG_DEBUG LOG_VERBOSE LOG_NOTICE LOG_WARNING REDIS_VERSION REDIS_VERSION_NUM "
+    .. "SERVER_NAME VALKEY_VERSION VALKEY_VERSION_NUM")
 
 function loader.register_function(...)
     local count = select("#", ...)
