@@ -37,7 +37,7 @@ fn create_keys(server: &mut Redis, prefix: &str) -> Vec<String> {
         keys.push(key);
     };
     for (number, element) in elements().iter().enumerate() {
-        add("SET", element, &[element]);
+        add("SET", &format!("string-{number}"), &[element]);
         add("HSET", "hash", &[element, element]);
         add("RPUSH", "list", &[element]);
         add("SADD", "set", &[element]);

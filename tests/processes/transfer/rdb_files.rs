@@ -158,7 +158,9 @@ fn a_download_survives_a_pause_that_outlasts_its_snapshot() {
     catstore_harness::sleep_ms(70_000);
     let mut received = Vec::new();
     redis.0.read_to_end(&mut received).unwrap();
-    assert!(received.len() > 60_000_000 && received.ends_with(mark.trim_end()["$EOF:".len()..].as_bytes()));
+    assert!(
+        received.len() > 60_000_000 && received.ends_with(mark.replace("$EOF:", "").trim_end().as_bytes())
+    );
 }
 
 #[test]
