@@ -18,6 +18,7 @@ fn saved_forms(text: &str) -> Vec<Vec<u8>> {
 }
 
 #[test]
+#[ignore = "make test-all"]
 fn tokens_and_certificates_work_however_they_were_saved() {
     let env = TestEnv::new();
     env.run(&["token", "tls", "cat"]).assert_exit(0);
